@@ -70,6 +70,18 @@ def test_paths_and_modules_exist() -> None:
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
+def test_results_in_the_readme_are_those_of_their_benchmarks() -> None:
+    rows = re.findall(r"^\| \[.*?\]\((\S+)#(\S+)\)[^|]*\|(.*)\|$", PAGES["README.md"], flags=re.MULTILINE)
+    assert rows
+    for page, anchor, cells in rows:
+        heading = re.search(
+            rf"^#+ {anchor.replace('-', '.')}$", PAGES[page], flags=re.MULTILINE | re.IGNORECASE
+        )
+        section = PAGES[page][heading.end() :].split("\n#")[0]
+        figures = re.findall(r"\d[\d,.]*\d", cells)
+        assert [figure for figure in figures if figure not in section] == []
+
+
 def test_fields_use_their_standard_names() -> None:
     assert [old for old in FIELDS if re.search(rf"`{re.escape(old)}[`:=]", TEXT)] == []
 

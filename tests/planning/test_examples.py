@@ -1,4 +1,4 @@
-"""Checks the example plans in the manual and the README against the planner."""
+"""Checks the example plans in the manual against the planner."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).parents[2]
-README, EXAMPLES = (
-    path.read_text() for path in (ROOT / "README.md", ROOT / "docs" / "concepts" / "planner" / "examples.md")
-)
+EXAMPLES = (ROOT / "docs" / "concepts" / "planner" / "examples.md").read_text()
 PLANS = {
     match["fleet"]: match["words"].split()
     for match in re.finditer(
@@ -71,16 +69,3 @@ def test_campus_example(plan_json: Any) -> None:
     assert f"{result['best']['wan_bytes_per_step'] / 1e6:.0f} MB per step" in part
     assert f"loss is expected to be {100 * result['best']['loss_penalty']['relative']:.1f}% higher" in part
     assert re.search(r"same loss (\S+) times as fast", " ".join(result["advice"]))[1] + " times" in part  # type: ignore[index]
-
-
-@pytest.mark.slow
-def test_readme_example(plan_json: Any) -> None:
-    words = re.findall(r"^moe-fragment plan (.*)$", README, flags=re.MULTILINE)[0].split()
-    assert words == PLANS["campus-and-spot"]
-    advice = plan_json(words)["advice"]
-    quoted = (
-        README.split("among others:\n\n```\n- ")[1].split("\n```")[0].replace("\n- ", "\n\n").split("\n\n")
-    )
-    assert len(quoted) == 2
-    for message in quoted:
-        assert " ".join(message.split()).rstrip(".") in advice

@@ -208,4 +208,3 @@ def test_manual_shows_the_current_errors(shipped: list[dict[str, Any]]) -> None:
     errors = [abs(row["error"]) for row in shipped]
     text = f"within {100 * statistics.median(errors):.1f} % of measured ones (median; worst {100 * max(errors):.0f} %)"
     assert text in page
-    assert text in (predicted.fleet.ROOT / "README.md").read_text()

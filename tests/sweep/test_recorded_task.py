@@ -24,10 +24,6 @@ def test_an_interval_needs_three_seeds(values, expected):
     assert format(Estimate.of(values), "+.1f") == expected
 
 
-def test_readme_shows_the_main_study():
-    assert markdown_table(RECORDED / "four-sites") in (ROOT / "README.md").read_text()
-
-
 def test_manual_shows_the_screening_of_sites():
     table = summary(read_site_results(SCREENING))
     manual = (ROOT / "docs/benchmarks/sites.md").read_text()
