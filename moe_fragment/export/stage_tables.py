@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from moe_fragment.export.stages import Stage, StageDataset
 from moe_fragment.settings.objectives import OBJECTIVES
+from moe_fragment.units import format_count
 
 _UNKNOWN = "unknown"
 
@@ -72,9 +73,7 @@ def _training_size(stage: Stage, dataset: StageDataset) -> str:
         objective = OBJECTIVES.get(stage.objective or "")
         return f"{dataset.examples:,} {'pairs' if objective and objective.uses_pairs else 'examples'}"
     if dataset.sequences_read is not None and dataset.sequences:
-        return (
-            f"{dataset.sequences_read:,} sequences ({dataset.sequences_read / dataset.sequences:.3g} passes)"
-        )
+        return f"{dataset.sequences_read:,} sequences ({format_count(dataset.sequences_read / dataset.sequences)} passes)"
     return _UNKNOWN if dataset.sequences is None else f"{dataset.sequences:,} sequences"
 
 

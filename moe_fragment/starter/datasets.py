@@ -141,7 +141,7 @@ def describe_corpora(proposal: Proposal) -> Iterator[str]:
     for name, corpus in sample.corpora.items():
         size = f"about {format_count(corpus.tokens)} tokens in {format_size(corpus.size_bytes)}"
         share = f", {100 * shares[name]:.3g}% of the batch" if len(shares) > 1 else ""
-        yield f"corpus  {name}: {size}{share}, {passes[name]:.3g} passes"
+        yield f"corpus  {name}: {size}{share}, {format_count(passes[name])} passes"
     needs = "read and tokenized during training, without a copy on disk"
     if not proposal.unknown_speeds:
         batches = row.candidate.batches

@@ -10,6 +10,7 @@ from typing import Any
 from moe_fragment.data.lane_pool import SourceLanes
 from moe_fragment.settings.epochs import count_passes
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.units import format_count
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,7 @@ class CorpusPositions:
             if recipe.train.epochs and recipe.data.mixes_by_size:
                 total = max(done, recipe.train.epochs)
             so_far = f", {done:.3g} of them so far" if done else ""
-            descriptions[name] = f"the run makes {total:.3g} passes over it{so_far}"
+            descriptions[name] = f"the run makes {format_count(total)} passes over it{so_far}"
         return descriptions
 
 
