@@ -22,3 +22,12 @@ def test_late_heartbeat_does_not_reach_the_next_owner_of_the_descriptor():
     finally:
         for each in (reader, writer, descriptor):
             os.close(each)
+
+
+@pytest.mark.slow
+def test_every_pipe_is_closed():
+    with AgentConnection(Topology.load("two-local").clusters[0], {}) as connection:
+        pass
+    connection._listener.join()
+    process = connection._process
+    assert [pipe.closed for pipe in (process.stdin, process.stdout, process.stderr)] == [True] * 3

@@ -68,6 +68,7 @@ class AgentConnection:
         self.send(json.dumps(request).encode() + b"\n")
         if not any(line.endswith(READY) for line in iter(lambda: self.stdout.readline(1 << 16), b"")):
             code = self._process.wait()
+            self.__exit__()
             problem = (
                 f"cluster {cluster.name} cannot be started on {self._host}: {self._failure_reason(code)}"
             )
@@ -110,9 +111,10 @@ class AgentConnection:
 
     def _read_stderr(self) -> None:
         assert self._process.stderr is not None
-        for line in self._process.stderr:
-            self._last_error = line.decode(errors="replace").strip() or self._last_error
-            self._on_stderr(line)
+        with self._process.stderr as lines:
+            for line in lines:
+                self._last_error = line.decode(errors="replace").strip() or self._last_error
+                self._on_stderr(line)
 
     def _send_heartbeats(self) -> None:
         while self._process.poll() is None:
