@@ -73,7 +73,8 @@ def _training_size(stage: Stage, dataset: StageDataset) -> str:
         objective = OBJECTIVES.get(stage.objective or "")
         return f"{dataset.examples:,} {'pairs' if objective and objective.uses_pairs else 'examples'}"
     if dataset.sequences_read is not None and dataset.sequences:
-        return f"{dataset.sequences_read:,} sequences ({format_count(dataset.sequences_read / dataset.sequences)} passes)"
+        passes = format_count(dataset.sequences_read / dataset.sequences)
+        return f"{dataset.sequences_read:,} sequences ({passes} passes)"
     return _UNKNOWN if dataset.sequences is None else f"{dataset.sequences:,} sequences"
 
 
