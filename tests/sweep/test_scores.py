@@ -75,7 +75,7 @@ def test_results_are_printed(sweep_file):
     shown = io.StringIO()
     print_table(sweep, table, Console(file=shown, width=80))
     assert "plain 1 1.28 kB 50.0 0.500" in " ".join(shown.getvalue().split())
-    assert as_json(sweep, table)["test"][0]["accuracy"] == {"mean": 50.0, "margin": None}
+    assert as_json(sweep, table)["test"][0]["accuracy"] == {"mean": 50.0, "margin": None, "values": (50.0,)}
 
 
 def test_failed_scoring_keeps_the_run_and_is_retried(sweep_file, scored, monkeypatch):
