@@ -29,7 +29,7 @@ def test_budget_selects_a_run(tmp_path: Path) -> None:
         ("tight", "budget"),
     ]
     assert view.panels["pairs"].caption == "100 bytes per token, 10% of free; loss +1.00, +3.00 %."
-    assert view.panels["trade"].caption.endswith("below 0.5 %: half.")
+    assert view.panels["trade"].caption.endswith("Whole bar below 0.5 %: half.")
     assert spec(view.panels["trade"], 300)["data"][2]["error_y"]["array"] == pytest.approx([1.0]), (
         "two seeds give their range"
     )

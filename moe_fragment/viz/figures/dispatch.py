@@ -35,10 +35,10 @@ def trade_off(sweep: Savings, chosen: Saving | None = None) -> Lines:
     first = Line(
         label=sweep.first, x=floats([sweep.bytes_per_token]), y=floats([0]), colour=palette.INK, points=True
     )
-    harmless = [run.name for run in sweep.runs if run.loss.interval[1] < MAX_LOSS_PERCENT]
+    harmless = [run.name for run in sweep.runs if error_bar(run.loss.by_seed.values())[1] < MAX_LOSS_PERCENT]
     return Lines(
         title="Loss against bytes per token",
-        caption=f"Means with {ERROR_BARS}. Surely below {MAX_LOSS_PERCENT:g} %: {', '.join(harmless) or 'none'}.",
+        caption=f"Means with {ERROR_BARS}. Whole bar below {MAX_LOSS_PERCENT:g} %: {', '.join(harmless) or 'none'}.",
         x=Axis(label="dispatch and combine traffic (bytes per token)"),
         y=_loss(sweep),
         lines=(first, *lines),
