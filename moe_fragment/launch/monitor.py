@@ -8,7 +8,7 @@ from pathlib import Path
 
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.launch.progress import ProgressLine
-from moe_fragment.launch.startup_phases import PHASES
+from moe_fragment.launch.startup_phases import PHASES, WAITING_PHASE
 from moe_fragment.observe.follow import Follower
 
 
@@ -21,6 +21,7 @@ class RunMonitor:
         self._start_time = time.time()
         self._follower = Follower(run, clusters, since=self._start_time, sync_every=sync_every)
         self._progress = progress
+        self._is_single_cluster = len(clusters) == 1
         self._shown_step = -1
         self._training_launchers: dict[str, Launcher] = {}
         """For each cluster, the launcher under which it is training or last trained."""
@@ -32,7 +33,8 @@ class RunMonitor:
             self._progress.note(line)
         if now is None or now.time < self._start_time:
             slowest = min((launcher.phase for launcher in launchers), default=-1)
-            self._progress.wait(PHASES[slowest])
+            is_alone = self._is_single_cluster and PHASES[slowest] == WAITING_PHASE
+            self._progress.wait("starting the ranks" if is_alone else PHASES[slowest])
         elif now.step != self._shown_step:
             self._shown_step = now.step
             self._progress.show(

@@ -9,9 +9,10 @@ import contextlib
 import os
 import sys
 
+WAITING_PHASE = "waiting for the other clusters"
 PHASES = (
     "importing torch and DeepSpeed",
-    "waiting for the other clusters",
+    WAITING_PHASE,
     "loading the data",
     "building the model",
     "receiving the expert replicas",

@@ -11,7 +11,7 @@ from moe_fragment.coordination.versions import COMPARED_PACKAGES, compared_versi
 from moe_fragment.fabric import Fabric, connect
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
-from moe_fragment.launch.startup_phases import announce_phase
+from moe_fragment.launch.startup_phases import WAITING_PHASE, announce_phase
 from moe_fragment.runtime.process_group import World
 from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.settings.fleet import FleetConfig
@@ -29,7 +29,7 @@ def connect_to_fleet(
 ) -> Fabric:
     """Wait for the other clusters, open the links, and make the watchdog follow the ranks that share a launcher."""
     watchdog = world.watchdog
-    announce_phase("waiting for the other clusters")
+    announce_phase(WAITING_PHASE)
     fabric = connect(
         topology,
         config.fabric.model_copy(update={"min_clusters": config.min_clusters}),

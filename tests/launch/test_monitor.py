@@ -68,3 +68,9 @@ def test_progress_continues_during_a_restart(tmp_path: Path, absence_logged: boo
     missing = {CLUSTERS[1]: 2}
     steps = [(1, {}), (2, missing), (3, missing), *([(4, missing)] if absence_logged else []), (5, {})]
     assert shown.updates == [PHASES[1], *steps]
+
+
+def test_a_single_cluster_waits_for_no_other(tmp_path: Path) -> None:
+    shown = RecordingProgress()
+    RunMonitor(tmp_path, CLUSTERS[:1], shown).refresh([launcher(tmp_path, CLUSTERS[0], 1)])
+    assert shown.updates == ["starting the ranks"]
