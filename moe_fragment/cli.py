@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -274,8 +275,14 @@ def _print_error(error: Exception) -> None:
     sys.stderr.write(f"moe-fragment: {error}\n")
 
 
+def _is_relevant(record: logging.LogRecord) -> bool:
+    """Reject DeepSpeed's warning that this host has no GPU. Commands only plan; the ranks check their own devices."""
+    return not record.getMessage().startswith("Setting accelerator to CPU")
+
+
 def main() -> None:
     """Run the CLI. Exit with code 2 for invalid input and with code 1 for a failed run."""
+    logging.getLogger("DeepSpeed").addFilter(_is_relevant)
     try:
         app()
     except (ValueError, OSError) as error:

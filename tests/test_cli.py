@@ -55,6 +55,22 @@ def test_help_imports_no_heavy_dependencies() -> None:
     assert result.stdout == f"{names.split()} []\n"
 
 
+@pytest.mark.slow
+def test_a_host_without_gpus_gets_no_warning_from_deepspeed() -> None:
+    program = "from moe_fragment import cli; cli.app = lambda: __import__('deepspeed'); cli.main()"
+    environment = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}
+    environment.pop("DS_ACCELERATOR", None)
+    result = subprocess.run(
+        [sys.executable, "-c", program],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=scale_timeout(120),
+    )
+    assert result.returncode == 0, result.stderr
+    assert "accelerator" not in result.stdout + result.stderr
+
+
 def test_version(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"], monkeypatch, capsys) == (0, f"moe-fragment {__version__}\n", "")
 
