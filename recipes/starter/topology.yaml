@@ -4,7 +4,7 @@ clusters:
   - name: alpha
     processes: 1 # on this machine; for a remote cluster, use hosts: [{host: alpha-1, slots: 8}] instead
     accelerator: cpu # the default, also on machines with GPUs; or h100, a100, ...: then every process needs a GPU
-    # A guess that only the planner uses; `moe-fragment profile` measures it. Known GPU types do not need it.
+    # A guess, for plans and MFU; `moe-fragment profile` measures it. Known GPU types do not need it.
     measured: {as_of: 2026-12-21, matmul_tflops: 0.05}
   - name: beta
     processes: 1
