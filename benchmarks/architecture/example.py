@@ -31,6 +31,8 @@ from moe_fragment.settings.recipe import Recipe
 SCRIPT = ROOT / "recipes" / "examples" / "text_to_chat.py"
 RECORDED = ROOT / "notebooks" / "recorded" / "example"
 _EVALUATIONS = 40
+_BATCH_SIZE = 64
+"""`init` would derive it from the planned run, which is twice as long."""
 _CPU_TIMES = "cpu-seconds.jsonl"
 
 
@@ -90,7 +92,7 @@ def main(argv: list[str] | None = None) -> None:
     parser.add_argument("directory", type=Path, help="where to keep the data, the runs and the models")
     parser.add_argument("--size", default="20M", help="parameters of the four-site model")
     parser.add_argument("--latent-size", type=int, default=64, help="width of its experts")
-    parser.add_argument("--steps", type=int, default=1800, help="steps of pre-training")
+    parser.add_argument("--steps", type=int, default=2300, help="steps of pre-training")
     parser.add_argument("--out", type=Path, default=RECORDED, help="the directory of the record to replace")
     options = parser.parse_args(argv)
     out = options.out.resolve()
@@ -106,6 +108,7 @@ def main(argv: list[str] | None = None) -> None:
                 ".",
                 f"train.eval_every={max(1, options.steps // _EVALUATIONS)}",
                 "train.sample_tokens=0",
+                f"train.global_batch_size={_BATCH_SIZE}",
             ),
             *("--size", options.size, "--latent-size", options.latent_size, "--steps", options.steps),
         )
