@@ -7,8 +7,8 @@ from pathlib import Path
 
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
-from moe_fragment.data.tokenizer import is_own_tokenizer
-from moe_fragment.export.serving.support import Support, server_support
+from moe_fragment.data.tokenizer import is_own_tokenizer, run_tokenizer
+from moe_fragment.export.serving.support import Support, TokenizerTraits, server_support
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.transformers_equivalent import transformers_equivalent
 from moe_fragment.prose import join_names
@@ -23,12 +23,15 @@ def describe_servers(recipe: Recipe) -> str:
     if isinstance(config, FragmentMoeConfig):
         with suppress(ValueError):
             config, _ = transformers_equivalent(config)
-    tokenizer = recipe.data.tokenizer
+    tokenizer = TokenizerTraits(
+        is_own=recipe.data.tokenizer == BYTES or is_own_tokenizer(Path(recipe.data.tokenizer)),
+        added_tokens=run_tokenizer(recipe.data).get_added_vocab(),
+    )
     support = server_support(
         config.to_dict(),
         MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.model_type, config.model_type),
         has_head=True,
-        has_own_tokenizer=tokenizer == BYTES or is_own_tokenizer(Path(tokenizer)),
+        tokenizer=tokenizer,
     )
     able = [_describe(server, entry) for server, entry in support.items() if not entry.obstacle]
     unable = " or ".join(server for server, entry in support.items() if entry.obstacle)

@@ -9,9 +9,11 @@ from transformers import AutoTokenizer
 from moe_fragment.data.chat import ExampleEncoder
 from moe_fragment.data.chat_format import ROLE_TOKENS, TOOL_TOKENS
 from moe_fragment.data.rows import Conversation
+from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.export import export
 from moe_fragment.export.stages import STAGES_FILE, parse_stages, write_stages
 from moe_fragment.settings.recipe import Recipe
+from tests.export.serving.exports import GLM_TOKENS
 from tests.hub import serve_hub
 from tests.starter.workspace import write_chats
 from tests.train.published import checkpoint_with_noise
@@ -47,6 +49,18 @@ def test_init_names_the_servers_for_which_the_export_prints_commands(run, overri
     assert f"serves  {servers}\n" in out
     able = servers.partition(", but")[0]
     assert all(bool(entry.commands) == (entry.server in able) for entry in export("runs/new", "out").serving)
+
+
+@pytest.mark.parametrize("added_tokens", [[], GLM_TOKENS])
+def test_llama_cpp_is_named_only_with_a_tokenizer_that_its_converter_takes(run, added_tokens):
+    tokenizer = byte_tokenizer()
+    tokenizer.add_tokens(added_tokens, special_tokens=True)
+    tokenizer.pad_token = tokenizer.eos_token  # It then counts as published.
+    tokenizer.save_pretrained("published")
+    _, out = pretrain(run, "data.tokenizer=published")
+    assert ("but not in llama.cpp" not in out) == bool(added_tokens)
+    (serving,) = (entry for entry in export("runs/new", "out").serving if entry.server == "llama.cpp")
+    assert bool(serving.commands) == bool(added_tokens)
 
 
 def test_exported_tokenizer_renders_chats_as_training_does(run):

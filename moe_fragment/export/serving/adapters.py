@@ -12,14 +12,13 @@ import torch
 from tokenizers import Tokenizer
 
 from moe_fragment.checkpoint.safetensors_writer import SafetensorsWriter
-from moe_fragment.data.tokenizer import is_own_tokenizer
 from moe_fragment.export.finetuned import FineTunedModel
 from moe_fragment.export.result import Serving
 from moe_fragment.export.serving.commands import VLLM_RANKS, adapter_directory, serve_adapter
 from moe_fragment.export.serving.factors import Factors, ServerFactors
 from moe_fragment.export.serving.layouts import FAMILIES, LLAMA_CPP, SERVERS, SGLANG, VLLM, Layout
 from moe_fragment.export.serving.quantized_bases import quantization_limit
-from moe_fragment.export.serving.support import UNKNOWN_TOKENIZER
+from moe_fragment.export.serving.support import llama_cpp_obstacle, tokenizer_traits
 from moe_fragment.models.pretrained.source import Source
 from moe_fragment.models.training_settings import is_training_only
 
@@ -29,9 +28,10 @@ def write_server_adapters(model: FineTunedModel, out: Path, dtype: torch.dtype |
     factors = ServerFactors(model)
     written: dict[Layout, Path] = {}
     serving = []
+    obstacle = llama_cpp_obstacle(model.base.config_json, tokenizer_traits(model.base.source.directory))
     for server in SERVERS:
-        if server == LLAMA_CPP and is_own_tokenizer(model.base.source.directory):
-            serving.append(Serving(server, note=UNKNOWN_TOKENIZER))
+        if server == LLAMA_CPP and obstacle:
+            serving.append(Serving(server, note=obstacle))
             continue
         if reason := _change_outside_factors(model) or _server_limit(server, model, factors.rank, out):
             serving.append(

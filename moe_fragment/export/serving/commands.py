@@ -10,11 +10,11 @@ from typing import Any
 
 from safetensors import safe_open
 
-from moe_fragment.data.tokenizer import has_custom_code, is_own_tokenizer
+from moe_fragment.data.tokenizer import has_custom_code
 from moe_fragment.export.model_files import HEAD
 from moe_fragment.export.result import Exported, Serving
 from moe_fragment.export.serving.layouts import LLAMA_CPP, SGLANG, VLLM
-from moe_fragment.export.serving.support import server_support
+from moe_fragment.export.serving.support import server_support, tokenizer_traits
 from moe_fragment.export.serving.vllm_plugin import write_vllm_plugin
 from moe_fragment.models.pretrained.loading import GENERATION, Pretrained
 
@@ -40,7 +40,7 @@ def serve_model(exported: Exported, base: Pretrained | None) -> list[Serving]:
         _read_json(out / "config.json"),
         exported.architecture,
         has_head=_has_head(out),
-        has_own_tokenizer=is_own_tokenizer(out),
+        tokenizer=tokenizer_traits(out),
     )
     # Unless told otherwise, vLLM casts fp32 weights to bf16, llama.cpp to fp16, and SGLang to either of them.
     lossy = exported.fidelity.lossy_casts

@@ -16,9 +16,11 @@ from benchmarks.experts.families import small
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.export import Exported, export
 from moe_fragment.export.serving.layouts import FAMILIES
+from moe_fragment.export.serving.support import TokenizerTraits
 from tests.train.published import MULTIMODAL, edit_tensors, finetune
 
 VOCABULARY_SIZE = 320
+GLM_TOKENS = ["[gMASK]", "<|user|>", "<|endoftext|>", "<|observation|>"]
 _SIZES = {
     "vocab_size": VOCABULARY_SIZE,
     "initializer_range": 0.1,
@@ -139,5 +141,6 @@ def commands(exported: Exported, server: str) -> list[list[str]]:
 
 def treat_tokenizer_as_published(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the byte tokenizer stand for that of a published model, for which llama.cpp's commands are printed."""
+    traits = TokenizerTraits(is_own=False, added_tokens=GLM_TOKENS)
     for module in ("commands", "adapters"):
-        monkeypatch.setattr(f"moe_fragment.export.serving.{module}.is_own_tokenizer", lambda _: False)
+        monkeypatch.setattr(f"moe_fragment.export.serving.{module}.tokenizer_traits", lambda _: traits)

@@ -18,7 +18,8 @@ from moe_fragment.cli import app
 from moe_fragment.export import export
 from moe_fragment.export.serving.layouts import FAMILIES, LLAMA_CPP, SGLANG, VLLM
 from moe_fragment.export.serving.quantized_bases import quantization_limit
-from tests.export.serving.exports import TARGETS, commands, treat_tokenizer_as_published
+from moe_fragment.export.serving.support import TokenizerTraits, llama_cpp_obstacle
+from tests.export.serving.exports import GLM_TOKENS, TARGETS, commands, treat_tokenizer_as_published
 from tests.fleet.quantized import save_twins
 from tests.train.published import (
     checkpoint_with_noise,
@@ -50,7 +51,7 @@ def printed(*options: str) -> list[str]:
 
 @pytest.mark.parametrize("targets", TARGETS)
 def test_factors_turn_the_base_into_the_merged_model(targets: str) -> None:
-    finetune(HOME, publish(BASE), lora={"r": 3, "lora_alpha": 7, **TARGETS[targets]})
+    finetune(HOME, publish(BASE, norm_topk_prob=True), lora={"r": 3, "lora_alpha": 7, **TARGETS[targets]})
     merged = export("run", "merged").path
     export("run", OUT, adapter=True)
     assert (OUT / "vllm" / WEIGHTS).samefile(OUT / "llama.cpp" / WEIGHTS)
@@ -67,7 +68,7 @@ def test_factors_turn_the_base_into_the_merged_model(targets: str) -> None:
 
 
 def test_merged_export_prints_commands() -> None:
-    finetune(HOME, publish(BASE, dtype=torch.bfloat16), lora={})
+    finetune(HOME, publish(BASE, dtype=torch.bfloat16, norm_topk_prob=True), lora={})
     assert printed("--out=-my $model", "--dtype=auto")[1:] == [
         "serve with vLLM:",
         "  vllm serve './-my $model'",
@@ -88,8 +89,8 @@ def test_merged_export_prints_commands() -> None:
 @pytest.mark.parametrize(
     ("model", "config", "servers"),
     [
-        ("fragment", {}, {VLLM, SGLANG}),
-        ("fragment", {"mlp_only_layers": [1]}, {VLLM}),
+        ("fragment", {}, {VLLM, SGLANG, LLAMA_CPP}),
+        ("fragment", {"mlp_only_layers": [1]}, {VLLM, LLAMA_CPP}),
         ("qwen3", {"decoder_sparse_step": 2}, {VLLM}),
     ],
 )
@@ -97,7 +98,35 @@ def test_no_command_for_a_server_that_expects_experts_in_a_dense_layer(
     model: str, config: dict[str, Any], servers: set[str]
 ) -> None:
     checkpoint_with_noise(load(recipe_for(Path.cwd(), model=model, config=config)))
-    assert {entry.server for entry in export("run", OUT).serving if entry.commands} - {LLAMA_CPP} == servers
+    assert {entry.server for entry in export("run", OUT).serving if entry.commands} == servers
+
+
+@pytest.mark.parametrize(
+    ("config", "added_tokens", "reason"),
+    [
+        ({"model_type": "glm4_moe"}, GLM_TOKENS, ""),
+        ({"model_type": "glm4_moe"}, None, ""),
+        ({"model_type": "glm4_moe"}, ["<|endoftext|>"], "GLM-4's tokenizer"),
+        ({"model_type": "qwen3_moe", "norm_topk_prob": True}, [], ""),
+        ({"model_type": "qwen3_moe"}, [], "norm_topk_prob: true"),
+        ({"model_type": "qwen2_moe"}, [], ""),
+        ({"model_type": "qwen2_moe", "norm_topk_prob": True}, [], "norm_topk_prob: false"),
+        ({"model_type": "qwen2_moe", "qkv_bias": False}, [], "NaN"),
+    ],
+)
+def test_models_that_llama_cpp_refuses_or_changes(config, added_tokens, reason):
+    obstacle = llama_cpp_obstacle(config, TokenizerTraits(is_own=False, added_tokens=added_tokens))
+    assert reason in obstacle
+    assert bool(obstacle) == bool(reason)
+
+
+@pytest.mark.parametrize("adapter", [False, True])
+def test_no_command_with_which_llama_cpp_would_compute_another_model(adapter):
+    finetune(HOME, publish(BASE, norm_topk_prob=False), lora={"r": 2})
+    serving = {entry.server: entry for entry in export("run", OUT, adapter=adapter).serving}
+    assert serving[VLLM].commands
+    assert not serving[LLAMA_CPP].commands
+    assert "norm_topk_prob" in serving[LLAMA_CPP].note
 
 
 @pytest.mark.parametrize("model", ["fragment", "qwen3", "mixtral"])
@@ -128,7 +157,7 @@ def test_sglang_does_not_fuse_two_shared_experts() -> None:
 
 def test_commands_name_revision_rank_and_stop_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     revision = "a" * 40
-    offline_hub(tmp_path, publish(BASE), monkeypatch)(revision)
+    offline_hub(tmp_path, publish(BASE, norm_topk_prob=True), monkeypatch)(revision)
     finetune(HOME, "lab/tiny", lora={"r": 20}, config={"router_aux_loss_coef": 0.0})
     Path("run/ada/generation_config.json").write_text('{"eos_token_id": 33}')
     exported = export("run", OUT, adapter=True)
@@ -149,7 +178,7 @@ def test_commands_name_revision_rank_and_stop_tokens(tmp_path: Path, monkeypatch
     ],
 )
 def test_no_server_gets_a_partial_adapter(family: str, model: dict[str, Any], reason: str) -> None:
-    finetune(HOME, publish(BASE, family), **model)
+    finetune(HOME, publish(BASE, family, norm_topk_prob=True), **model)
     last = printed("--out", "out", "--adapter")[-3]
     assert last.startswith("not for vLLM, SGLang, llama.cpp: export the merged model")
     assert last.endswith(reason)
@@ -207,7 +236,7 @@ def test_servers_for_adapted_experts_of_a_quantized_base(
 
 
 def test_file_system_without_hard_links(monkeypatch: pytest.MonkeyPatch) -> None:
-    finetune(HOME, publish(BASE), lora={})
+    finetune(HOME, publish(BASE, norm_topk_prob=True), lora={})
     monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError))
     export("run", OUT, adapter=True)
     assert (OUT / "sglang" / WEIGHTS).read_bytes() == (OUT / "vllm" / WEIGHTS).read_bytes()
