@@ -1,8 +1,8 @@
 """Compare the example's four-site model with the best one that a single site holds, and with a dense model.
 
 `recipes/examples/text_to_chat.py` trains the first. The other two then train on one cluster each, with the same text,
-tokenizer, batch size, schedule and number of steps, and with nearly the same number of active parameters. The default
-size takes about 12 CPU hours. Interrupt it at any time, and repeat the command to resume.
+tokenizer, batch size, schedule and number of steps, and with nearly the same number of active parameters. Repeat the
+command to resume after an interruption.
 """
 
 from __future__ import annotations
