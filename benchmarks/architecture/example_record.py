@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -13,11 +14,11 @@ import pandas as pd
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.architecture.excerpt import copy_steps
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.export import export
 from moe_fragment.models.routing import route_text
 from moe_fragment.observe import RunLog
+from moe_fragment.observe.layout import Schema
 from moe_fragment.placement import Placement
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.shape import from_transformers
@@ -30,6 +31,9 @@ _HELD_OUT_SEQUENCES = 512
 _BATCH = 16
 _STEPS_BEFORE_LOSS = 10
 _STEPS_AFTER_RETURN = 10
+_UNCHANGED = ("schema.json", "placement.json", "topology.yaml")
+_TABLES = ("metrics.jsonl", "evaluations.jsonl")
+_ARRAYS = ("load.bin", "traffic.bin", "wan.bin")
 
 
 def cooldown_of(run: Path) -> Path:
@@ -91,6 +95,20 @@ def phases(run: RunLog, cooldown: RunLog) -> Iterator[dict[str, Any]]:
         "first_step": cooldown.step_numbers[0],
         "last_step": cooldown.step_numbers[-1],
     }
+
+
+def copy_steps(source: Path, target: Path, steps: range) -> None:
+    """Copy some steps of one cluster's log. Its events and its recipe are left out, since they name paths."""
+    target.mkdir(parents=True)
+    for name in _UNCHANGED:
+        shutil.copyfile(source / name, target / name)
+    for name in _TABLES:
+        lines = (source / name).read_text().splitlines(keepends=True)
+        (target / name).write_text("".join(line for line in lines if json.loads(line).get("step") in steps))
+    dtypes = Schema.read(source).records()
+    for name in _ARRAYS:
+        records = np.fromfile(source / name, dtypes[name])
+        records[np.isin(records["step"], steps)].tofile(target / name)
 
 
 def write_record(baselines: Mapping[str, Path], cpu_seconds: Mapping[str, float], out: Path) -> pd.DataFrame:

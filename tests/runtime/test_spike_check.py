@@ -45,7 +45,7 @@ def test_incomparable_steps_are_not_judged(check, change):
     assert count_spikes(check, 50, **{"loss": 6.0, **change}) == 0
 
 
-@pytest.mark.parametrize("run", ["three-clusters", "eventful", "architecture/four-sites"])
+@pytest.mark.parametrize("run", ["three-clusters", "eventful", "example/four-sites"])
 def test_recorded_runs_lose_no_step(run):
     for _, steps in RunLog(RECORDED / run).steps.dropna(subset=["loss", "grad_norm"]).groupby("cluster"):
         check = SpikeCheck(Progress(), "")
