@@ -7,14 +7,20 @@ from typing import Any
 
 from transformers import GenerationConfig
 
+from moe_fragment.export.stages import read_own_stages
 from moe_fragment.models.pretrained.loading import GENERATION, Pretrained, generation_settings
 from moe_fragment.schema import ConfigError
+
+_SAMPLING = {"do_sample": True, "temperature": 0.7, "top_p": 0.9}
+"""With greedy decoding, which is transformers' default, a model can repeat a phrase forever (arXiv:1904.09751)."""
+_DECODING_FIELDS = frozenset({*_SAMPLING, "top_k", "min_p", "num_beams"})
 
 
 def generation_config(base: Pretrained, stop_token_id: int | None) -> bytes | None:
     """Return the `generation_config.json` of the continued adapter, or else of the pretrained model.
 
-    `stop_token_id` is added to its stop tokens.
+    `stop_token_id`, which ends the answers in the data, is added to its stop tokens. A model that this package has
+    pre-trained also gets sampling defaults for its answers, unless the file already says how to decode.
 
     Raises:
         ConfigError: the file is not valid JSON.
@@ -23,11 +29,16 @@ def generation_config(base: Pretrained, stop_token_id: int | None) -> bytes | No
     if stop_token_id is None:
         return original
     settings = _parse(base, original)
+    changes: dict[str, Any] = {}
     stops = _as_list(settings.get("eos_token_id"))
-    if stop_token_id in stops:
+    if stop_token_id not in stops:
+        changes["eos_token_id"] = [*stops, stop_token_id]
+    if _DECODING_FIELDS.isdisjoint(settings) and read_own_stages(base.source):
+        changes |= _SAMPLING
+    if not changes:
         return original
     settings.pop("_from_model_config", None)  # allows transformers to rebuild the settings from config.json
-    return (json.dumps(settings | {"eos_token_id": [*stops, stop_token_id]}, indent=2) + "\n").encode()
+    return (json.dumps(settings | changes, indent=2) + "\n").encode()
 
 
 def stop_ids(base: Pretrained) -> list[int]:

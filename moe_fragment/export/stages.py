@@ -121,6 +121,12 @@ def parse_stages(entries: Sequence[Any]) -> tuple[list[Stage], list[str]]:
     return stages, warnings
 
 
+def read_own_stages(source: Source) -> list[Stage]:
+    """Return the stages of a model that this package has trained from scratch, and none for any other model."""
+    stages, _ = parse_stages(read_entries(source))
+    return stages if stages and stages[0].method == "from scratch" else []
+
+
 def write_stages(stages: Sequence[Stage], out: Path) -> None:
     """Write `training_stages.json` to the directory `out`. Unknown values are omitted."""
     entries = [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from moe_fragment.export.stages import parse_stages, read_entries
+from moe_fragment.export.stages import read_own_stages
 from moe_fragment.models.pretrained.source import Source
 from moe_fragment.settings.objectives import SFT
 from moe_fragment.settings.recipe import Recipe
@@ -31,8 +31,8 @@ class OwnModel:
             source = Source.locate(name)
         except Exception:  # The hub client has no common base class. Planning reports the problem.
             return None
-        stages, _ = parse_stages(read_entries(source))
-        if not stages or stages[0].method != "from scratch":
+        stages = read_own_stages(source)
+        if not stages:
             return None
         optimizer = stages[0].settings.get("train.optimizer")
         rate = stages[0].settings.get("train.learning_rate")

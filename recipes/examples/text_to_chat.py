@@ -167,8 +167,9 @@ def pretrain(size: str, latent_size: int, steps: int, overrides: list[str]) -> s
 
 def ask(directory: str) -> None:
     """Ask the held-out questions with plain transformers, and count the answers that the model ends by itself."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 
+    set_seed(0)  # The export samples by default.
     tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=True)
     model = AutoModelForCausalLM.from_pretrained(directory, trust_remote_code=True)
     ended = 0

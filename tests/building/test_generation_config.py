@@ -1,11 +1,13 @@
-"""Stop tokens of a model that is fine-tuned on conversations."""
+"""Stop tokens and sampling defaults of a model that is fine-tuned on conversations."""
 
 import json
 
 import pytest
+from transformers import GenerationConfig
 
 from moe_fragment.building.generation_config import generation_config
 from moe_fragment.data.tokenizer import byte_tokenizer
+from moe_fragment.export.stages import Stage, write_stages
 from moe_fragment.models.pretrained.loading import GENERATION, Pretrained
 from moe_fragment.train.data_agreement import open_data
 from moe_fragment.train.model_builder import answer_end_id
@@ -59,3 +61,24 @@ def test_plain_text_keeps_the_stop_tokens(tmp_path):
     recipe["data"]["domains"]["text"]["files"] = str(tmp_path / "text.txt")
     data = open_data(load(recipe), "ada")
     assert generation_config(Pretrained(str(base)), answer_end_id(data)) == (base / GENERATION).read_bytes()
+
+
+def test_only_the_answers_of_an_own_model_are_sampled_by_default(tmp_path):
+    directory = tmp_path / "base"
+    publish(directory, eos_token_id=EOS)
+    base = Pretrained(str(directory))
+    file = directory / GENERATION
+    assert generation_config(base, EOS) == file.read_bytes()
+    write_stages([Stage(method="full fine-tuning")], directory)
+    assert generation_config(base, EOS) == file.read_bytes()
+
+    write_stages([Stage(method="from scratch"), Stage(method="full fine-tuning")], directory)
+    settings = GenerationConfig.from_dict(json.loads(generation_config(base, EOS)))
+    settings.validate(strict=True)
+    assert settings.get_generation_mode() == "sample"
+    assert settings.eos_token_id == EOS
+    assert generation_config(base, None) == file.read_bytes()
+
+    for choice in ({"do_sample": False}, {"do_sample": True, "temperature": 0.2}, {"num_beams": 4}):
+        file.write_text(json.dumps({"eos_token_id": EOS, **choice}))
+        assert generation_config(base, EOS) == file.read_bytes()
