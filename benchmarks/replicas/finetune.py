@@ -138,7 +138,7 @@ def run_fleet(home: Path, *overrides: str, outage_steps: int = 0) -> None:
 
 def tokens_read(log: RunLog) -> pd.DataFrame:
     """Return the tokens that each cluster read, with a row per step."""
-    return log.steps.pivot_table("tokens", "step", "cluster").fillna(0).astype(int)
+    return log.steps.pivot_table("tokens", "step", "cluster", observed=True).fillna(0).astype(int)
 
 
 def run_twin(home: Path, tokens: pd.DataFrame) -> None:

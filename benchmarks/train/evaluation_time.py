@@ -33,7 +33,7 @@ def measure(run: Path) -> list[dict[str, Any]]:
     """Return each cluster's times. A step that was repeated after a restart counts once, as does its evaluation."""
     log = RunLog(run)
     rows = []
-    for cluster, steps in log.steps.groupby("cluster", sort=False):
+    for cluster, steps in log.steps.groupby("cluster", sort=False, observed=True):
         events = log.events[log.events.cluster == cluster]
         evaluations, samples = (
             {event.step: event.fields["took_s"] for event in events[events.kind == kind].itertuples()}

@@ -133,7 +133,7 @@ def wait(run: Path, count: int) -> int:
 def tokens_per_s(run: Path) -> float:
     """Return the throughput over the last `MEASURED` steps."""
     rows = RunLog(run).steps
-    last = rows.groupby("cluster")["step"].max().min()
+    last = rows.groupby("cluster", observed=True)["step"].max().min()
     # Use wall time, because DiLoCo clusters wait for each other only at outer steps.
     ends_s = rows.groupby("step")["time"].max()
     counted = rows[(rows["step"] > last - MEASURED) & (rows["step"] <= last)]

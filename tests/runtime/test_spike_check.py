@@ -47,6 +47,8 @@ def test_incomparable_steps_are_not_judged(check, change):
 
 @pytest.mark.parametrize("run", ["three-clusters", "eventful", "example/four-sites"])
 def test_recorded_runs_lose_no_step(run):
-    for _, steps in RunLog(RECORDED / run).steps.dropna(subset=["loss", "grad_norm"]).groupby("cluster"):
+    for _, steps in (
+        RunLog(RECORDED / run).steps.dropna(subset=["loss", "grad_norm"]).groupby("cluster", observed=True)
+    ):
         check = SpikeCheck(Progress(), "")
         assert not any(check.examine(row.loss, row.grad_norm, row.tokens, [0]) for row in steps.itertuples())

@@ -44,7 +44,7 @@ def test_fine_tune_that_init_writes(tmp_path: Path) -> None:
     log = RunLog(directory)
     assert not {STEP_DISCARDED, STEP_SKIPPED} & set(log.events["kind"])
     assert log.steps["cluster"].nunique() == 2
-    for cluster, steps in log.steps.groupby("cluster"):
+    for cluster, steps in log.steps.groupby("cluster", observed=True):
         assert steps["loss"].iloc[-1] < steps["loss"].iloc[0] - 0.1
         assert STEPS in saved_steps(directory / cluster)
 

@@ -47,7 +47,7 @@ def train_undisturbed(home):
     """Return the log of the run `reference`, and the bytes per rank that each of its clusters used."""
     finish(run(home, "launch", "tune", *RUN, "name=reference"))
     log = RunLog(home / "runs" / "reference")
-    return log, log.steps.groupby("cluster")["peak_memory_bytes"].max()
+    return log, log.steps.groupby("cluster", observed=True)["peak_memory_bytes"].max()
 
 
 def assert_same_losses(actual, expected):

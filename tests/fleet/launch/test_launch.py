@@ -311,9 +311,11 @@ def test_cluster_lost_with_a_fragment_in_flight_is_restored(home: Path) -> None:
             coordinator.process.terminate()
             coordinator.wait(10.0)
     log = RunLog(home / "unfinished")
-    kinds = {cluster: list(events["kind"]) for cluster, events in log.events.groupby("cluster")}
+    kinds = {
+        cluster: list(events["kind"]) for cluster, events in log.events.groupby("cluster", observed=True)
+    }
     assert "healed" in kinds["bob"]
-    assert log.steps.groupby("cluster")["step"].agg(list).to_dict() == {
+    assert log.steps.groupby("cluster", observed=True)["step"].agg(list).to_dict() == {
         "ada": [*range(1, 97)],
         "bob": [*range(saved + 1, 97)],
     }

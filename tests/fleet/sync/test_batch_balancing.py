@@ -34,7 +34,7 @@ def test_shares_follow_throughput_and_survive_a_restart(
     )
     assert fleet.run(train_at_paces, recipe, [0.1, 0.1]) == [[0, 0], [0]]
     log = RunLog(tmp_path / "uneven")
-    tokens = log.steps.pivot_table(index="step", columns="cluster", values="tokens")
+    tokens = log.steps.pivot_table(index="step", columns="cluster", values="tokens", observed=True)
     length = int(tokens.iloc[0].sum()) // 8
     assert (tokens.sum(axis=1) == 8 * length).all()
     assert (tokens.iloc[0] // length).tolist() == [5, 3], "by ranks"
@@ -42,7 +42,9 @@ def test_shares_follow_throughput_and_survive_a_restart(
 
     longer = {**recipe, "train": {**recipe["train"], "steps": 32}}
     assert fleet.run(train_at_paces, longer, [0.3, 0.1]) == [[16, 16], [16]]
-    tokens = RunLog(tmp_path / "uneven").steps.pivot_table(index="step", columns="cluster", values="tokens")
+    tokens = RunLog(tmp_path / "uneven").steps.pivot_table(
+        index="step", columns="cluster", values="tokens", observed=True
+    )
     assert (tokens.iloc[-1] // length).tolist() == [2, 6]
     assert events(tmp_path, "uneven", "shares")
     read = {"ada": int(tokens["ada"].sum()) // length, "bob": int(tokens["bob"].sum()) // length}

@@ -35,7 +35,7 @@ def test_corrupted_batches_change_no_weight(fleets, tmp_path, sections):
     fleets(1, 1).run(train_on_noise, recipe | {"train": recipe["train"] | {"steps": 180}})
     fleets(1, 1).run(train_on_noise, recipe)
     log = RunLog(tmp_path / "run")
-    for _, events in log.events.query("kind == @STEP_SKIPPED").groupby("cluster"):
+    for _, events in log.events.query("kind == @STEP_SKIPPED").groupby("cluster", observed=True):
         assert [*events["step"]] == [step + 1 for step in CORRUPTED]
         assert events["message"].str.contains("against a recent median").all()
     assert (log.events["kind"] == STEP_SKIPPED).sum() == 2 * len(CORRUPTED)
