@@ -82,10 +82,12 @@ def test_controls_and_clicks_change_the_drawing(lab: Lab, tmp_path: Path) -> Non
     ("view", "folder", "panels", "run"),
     [
         ("ExchangeView", "exchange", ("loss", "traffic", "memory", "relative"), "frozen-replicas"),
+        ("PretrainingView", "example", ("loss", "results"), "one-site"),
         ("SitesView", "sites", ("loss", "accuracy", "link", "throughput"), "overlapped"),
+        ("SpecializationView", "example", ("experts", "clusters"), "dictionary"),
         ("TaskView", "task/four-sites", ("accuracy", "loss", "curves", "time"), "overlapped"),
     ],
-    ids=["exchange", "sites", "task"],
+    ids=["exchange", "pretraining", "sites", "specialization", "task"],
 )
 def test_view_draws_the_recorded_runs(
     lab: Lab, view: str, folder: str, panels: tuple[str, ...], run: str
