@@ -12,7 +12,7 @@ from moe_fragment.models.pretrained.loading import GENERATION, Pretrained, gener
 from moe_fragment.schema import ConfigError
 
 _SAMPLING = {"do_sample": True, "temperature": 0.7, "top_p": 0.9}
-"""With greedy decoding, which is transformers' default, a model can repeat a phrase forever (arXiv:1904.09751)."""
+"""With greedy decoding, which is transformers' default, a model can repeat a phrase until the token limit."""
 _DECODING_FIELDS = frozenset({*_SAMPLING, "top_k", "min_p", "num_beams"})
 
 
