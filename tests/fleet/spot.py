@@ -58,13 +58,10 @@ OVERLAPPED = (
     "sync.error_feedback=1.0",
 )
 """Overrides that keep an outer step in flight at all times."""
-_SLOW_LINK = (
-    "sync.strategy=local_sgd",
-    "sync.every=10",
-    "sync.codec=sign",
-    "sync.error_feedback=1.0",
-)
-"""What the planner chooses for a real model on the slowest links. A tiny one has much smaller updates."""
+_SLOW_LINK = "sync={strategy: local_sgd, every: 10, codec: sign, error_feedback: 1.0}"
+"""What the planner chooses for a real model on the slowest links. A tiny one has much smaller updates.
+
+It replaces the whole section, because `init` chooses the strategy and its fields by the length of the run."""
 _TAIL_BYTES = 1 << 14
 """More than two rows of the metrics log."""
 
@@ -218,7 +215,7 @@ class SpotFleet:
         self.recipe = home / RUN / "recipe.yaml"
         self.address = f"{bucket}/{RUN}"
         """The run's folder in the bucket, for `status` and `export`."""
-        self.overrides = [*_SLOW_LINK, "train.epochs=1", *overrides]
+        self.overrides = [_SLOW_LINK, "train.epochs=1", *overrides]
         self.machines: list[Machine] = []
         """All machines so far, oldest first."""
         self._preload = preload
