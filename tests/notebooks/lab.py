@@ -30,6 +30,7 @@ import nbformat
 from playwright.sync_api import Locator, Page, expect, sync_playwright
 from playwright.sync_api import TimeoutError as PageTimeoutError
 
+from tests.notebooks.server import wait_for_server
 from tests.patience import scale_timeout
 from tests.warm import warm
 
@@ -48,7 +49,6 @@ _FLAGS = (
 )
 INIT_TIMEOUT_ERROR = "[anywidget] Failed to initialize model."
 """Logged when a widget takes over two seconds to initialize, although it works; see `test_drawing_browser.py`."""
-_START_S = 60.0
 _PANEL = ".jp-OutputArea .moe-fragment-panel-"
 _FIGURE_HTML = """[...panel.parentElement.querySelectorAll(".moe-fragment-heading, .main-svg")]
     .map(part => part.innerHTML).join("")"""
@@ -104,7 +104,8 @@ class Lab:
             env={**os.environ, **env}, stdout=self._log, stderr=self._log, start_new_session=True,
         )  # fmt: skip
         try:
-            self._url, self._token = self._address(Path(self._runtime.name))
+            runtime = Path(self._runtime.name)
+            self._url, self._token = wait_for_server(self._server, runtime, Path(self._log.name))
             self._playwright = sync_playwright().start()
             browser = next(info for name in _BROWSERS if (info := shutil.which(name)))
             self._browser = self._playwright.chromium.launch(executable_path=browser, args=list(_FLAGS))
@@ -150,18 +151,6 @@ class Lab:
         self._browser.close()
         self._playwright.stop()
         self._end_server()
-
-    def _address(self, runtime: Path) -> tuple[str, str]:
-        deadline = time.monotonic() + scale_timeout(_START_S)
-        while time.monotonic() < deadline and self._server.poll() is None:
-            for path in runtime.glob("jpserver-*.json"):
-                try:
-                    info = json.loads(path.read_text())
-                except ValueError:
-                    continue  # half-written
-                return info["url"], info["token"]
-            time.sleep(0.1)
-        raise RuntimeError(f"JupyterLab did not start:\n{Path(self._log.name).read_text()[-2000:]}")
 
     def _end_server(self) -> None:
         # SIGINT would ask for confirmation. SIGTERM also shuts down the kernels.

@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 import urllib.request
 from pathlib import Path
 
@@ -17,6 +16,7 @@ import pytest
 
 from tests.fleet.commands import no_leaked_processes
 from tests.notebooks.execute import HOME, execute, folder, page
+from tests.notebooks.server import wait_for_server
 
 NOTEBOOKS = sorted(HOME.glob("*.ipynb"))
 OFFLINE = [path for path in NOTEBOOKS if path.stem != "6-bring-your-own-moe"]
@@ -90,12 +90,8 @@ def test_make_notebooks_opens_the_first(tmp_path: Path) -> None:
             start_new_session=True,
         )
     try:
-        while not (found := list(tmp_path.glob("jpserver-*.json"))):
-            assert command.poll() is None, (tmp_path / "log").read_text()
-            time.sleep(0.2)
-        time.sleep(0.2)  # until it is written
-        server = json.loads(found[0].read_text())
-        address = f"{server['url']}api/contents/1-first-training.ipynb?content=0&token={server['token']}"
+        url, token = wait_for_server(command, tmp_path, tmp_path / "log")
+        address = f"{url}api/contents/1-first-training.ipynb?content=0&token={token}"
         with urllib.request.urlopen(address) as answer:
             assert json.load(answer)["type"] == "notebook"
     finally:
