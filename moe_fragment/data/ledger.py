@@ -210,11 +210,12 @@ class DataLedger:
 
         With `keeps_trailing`, a cluster's latest skipped steps stay pending until it recovers or is discarded. If every
         step is followed by an outer step, a batch whose gradient is never finite would otherwise return forever.
+        The steps that a cluster passes over while it catches up are not skipped steps, so their samples always return.
         """
         self.captured |= result.captured
         merged_step = min(self.captured.values(), default=0)
         for name, report in result.reports.items():
-            if not keeps_trailing:
+            if not (keeps_trailing and report.trailing):
                 self.release(name, after=report.last_applied)
             if name in result.contributors or name not in result.discarded:
                 self.give_up(name, report.skipped)

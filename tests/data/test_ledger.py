@@ -148,3 +148,23 @@ def test_skipping_keeps_pending_samples_and_the_last_batch():
     ledger.release("b")
     assert ledger.next_indices() == {"a": [2, 12], "b": [13]}
     assert ledger.skipped == {"a": 6, "b": 3}
+
+
+def test_the_samples_of_a_step_that_a_joining_cluster_passed_over_return_despite_keeps_trailing():
+    ledger = shared()
+    passed_over = run_steps(ledger, [1])["b"]
+    result = OuterStepResult(
+        {"trunk": 1}, contributors=["a"], discarded=[], reports={"a": LocalSteps(1), "b": LocalSteps()}
+    )
+    ledger.record_outer_step(result, keeps_trailing=True)
+    assert ledger.read == {"a": 2, "b": 0}
+    assert ledger.next_indices()["a"][:1] == passed_over
+
+
+def test_keeps_trailing_leaves_a_skipped_step_pending():
+    ledger = shared()
+    run_steps(ledger, [1])
+    ledger.record_outer_step(merge(1, b=LocalSteps(trailing=1)), keeps_trailing=True)
+    assert [*ledger.pending] == ["b"]
+    assert ledger.pool.returned == []
+    assert ledger.read == {"a": 2, "b": 1}

@@ -9,12 +9,14 @@ states of the model by a hash of the trainable weights. Nothing here reads the p
 * `stall_after`: block once this many steps are trained on this machine, until the key is changed.
 * `corrupt`: overwrite a weight with a huge value after the next step, once for each new number.
 
-The environment variable `TOKENIZE_S` adds so many seconds to opening a dataset.
+The environment variable `TOKENIZE_S` adds so many seconds to opening a dataset. With `SLOW_CATCH_UP`, a joining
+cluster does not receive the weights within the fleet's initial pause, as with a large model.
 SIGUSR1 makes a process print the stacks of its threads.
 """
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import json
 import os
@@ -23,6 +25,7 @@ import signal
 import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import nn
@@ -31,6 +34,7 @@ from moe_fragment.data import mixture
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import SyncReport
+from moe_fragment.sync.local_steps import catch_up
 from moe_fragment.sync.local_steps.fragment import DiLoCoFragment, InFlight
 from moe_fragment.sync.local_steps.overlapped import OverlappedStrategy, OverlappedSync
 from moe_fragment.sync.local_steps.strategy import DiLoCoStrategy
@@ -193,11 +197,20 @@ _init = DiLoCoStrategy.__init__
 _outer_steps = DiLoCoStrategy.outer_steps
 _apply = OverlappedSync._apply
 _open_domain = mixture.open_domain
+_start_catch_up = catch_up.DiLoCoCatchUp.start
 
 
 def _slow_open_domain(*arguments: Any, **options: Any) -> Any:
     time.sleep(float(os.environ.get("TOKENIZE_S", 0)))
     return _open_domain(*arguments, **options)
+
+
+def _slow_start_catch_up(self: catch_up.DiLoCoCatchUp, *arguments: Any, **options: Any) -> None:
+    with contextlib.ExitStack() as stack:
+        if os.environ.get("SLOW_CATCH_UP"):
+            stack.enter_context(mock.patch.object(catch_up, "_FIRST_ELEMENTS", 1))
+            stack.enter_context(mock.patch.object(catch_up, "_next_chunk_size", return_value=1))
+        _start_catch_up(self, *arguments, **options)
 
 
 def _observed_init(self: DiLoCoStrategy, *arguments: Any, **options: Any) -> None:
@@ -227,6 +240,7 @@ def _observed_apply(
 
 
 mixture.open_domain = _slow_open_domain
+catch_up.DiLoCoCatchUp.start = _slow_start_catch_up  # type: ignore[method-assign]
 DiLoCoStrategy.__init__ = _observed_init  # type: ignore[method-assign]
 DiLoCoStrategy.outer_steps = _observed_outer_steps  # type: ignore[method-assign]
 OverlappedSync._apply = _observed_apply  # type: ignore[method-assign]

@@ -14,6 +14,7 @@ from moe_fragment.observe.layout import DROPPED, SYNC_POISONED
 from tests.fleet.commands import RUN_S, Command, no_leaked_processes, until
 from tests.fleet.finetuning import save_base
 from tests.fleet.harness import topology_of
+from tests.fleet.ledger import read_records
 from tests.fleet.recovery import tally_script
 from tests.fleet.recovery.epoch_script import EXAMPLES, FATAL_STEP
 from tests.fleet.recovery.test_bad_cluster import check_result, named
@@ -109,6 +110,26 @@ def test_an_update_in_flight_is_trained_again_if_its_cluster_is_lost(fleet):
     replacement.wait_for_step(18)
     aws.control(idle_s=0.0)
     finish(aws, replacement)
+    assert_every_example_once(fleet)
+
+
+@pytest.mark.parametrize("sync", [("sync.every=1",), OVERLAPPED], ids=["blocking", "overlapped"])
+def test_the_batch_of_a_cluster_that_is_catching_up_is_trained_later(fleet, sync):
+    fleet.overrides += [*sync, "fabric.heartbeat_timeout=12 s"]
+    aws, gcp = start(fleet, stall_after=14)
+    gcp.wait_for_step(14)
+    until(lambda: gcp.events("uploaded"), RUN_S, lambda: gcp.output)
+    gcp.kill()
+    aws.control(stall_after=17)
+    aws.wait_for_step(17)
+    replacement = fleet.join("gcp", SLOW_CATCH_UP="1")
+    until(lambda: replacement.phase >= PHASES.index("building the model"), RUN_S, lambda: replacement.output)
+    aws.control(stall_after=None, idle_s=scale_wait(1.0))
+    until(lambda: read_records(replacement.home), RUN_S, lambda: replacement.output)
+    aws.control(idle_s=0.0)
+    finish(aws, replacement)
+    kinds = [record["kind"] for record in read_records(replacement.home)]
+    assert kinds.index("offer") < kinds.index("step"), "the cluster passed over a step before it trained"
     assert_every_example_once(fleet)
 
 
