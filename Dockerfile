@@ -1,6 +1,8 @@
 # The image that Kubernetes jobs run; see docs/how-to/kubernetes.md.
 # torch's wheels include the libraries of CUDA or ROCm, and the node provides the driver.
-FROM python:3.11-slim-bookworm
+# torch 2.14 and earlier need PYTHON=3.14.
+ARG PYTHON=3.15
+FROM python:${PYTHON}-slim-bookworm
 
 # Triton and DeepSpeed compile extensions on first use.
 RUN apt-get update \
@@ -10,7 +12,7 @@ RUN apt-get update \
 ENV PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore DS_BUILD_OPS=0 NVIDIA_DRIVER_CAPABILITIES=compute,utility
 
 # torch is the largest layer, so it comes before the source.
-ARG TORCH=torch==2.13.0
+ARG TORCH=torch==2.16.0
 # Empty for PyPI's build of torch, or a backend of uv such as rocm7.2 or cu126.
 ARG TORCH_BACKEND=
 COPY constraints.txt /tmp/constraints.txt

@@ -1,9 +1,11 @@
 # Set-up, checks, tests and the demo. Each target works on a fresh clone and again on a used one.
-# Needs Python 3.11 or later with venv; everything else is installed into .venv.
+# Needs Python 3.14 or later with venv; everything else is installed into .venv.
 
 PYTHON ?= python3
+# The interpreter of the piece `lowest`.
+OLDEST_PYTHON ?= python3.14
 VENV ?= .venv
-TORCH ?= torch==2.13.0
+TORCH ?= torch==2.16.0
 # The versions that the tests ran on; empty: the newest that pyproject.toml allows.
 LOCKED ?= constraints.txt
 # Installs everything except torch: uv or pip. Of pip's settings, uv is only given the index URL.
@@ -76,8 +78,8 @@ setup: $(WHOLE)
 
 # pip installs torch first, so that TORCH and pip's configuration choose the build.
 $(READY): pyproject.toml Makefile $(LOCKED)
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "make: Python 3.11 or later is required, $(PYTHON) is older; say make PYTHON=..." >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+		{ echo "make: Python 3.14 or later is required, $(PYTHON) is older; say make PYTHON=..." >&2; exit 1; }
 	$(FORGET_UNFINISHED)
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) --no-deps '$(TORCH)' uv
@@ -107,7 +109,7 @@ emulators: $(VENV)/bin/azurite-blob $(VENV)/bin/gcp-storage-emulator
 $(VENV)/bin/azurite-blob: AZURITE := $(abspath $(VENV))/azurite
 $(VENV)/bin/azurite-blob: | $(READY)
 	$(REQUIRE_CONDA)
-	$(CONDA_CREATE) --prefix $(AZURITE) 'nodejs>=22'
+	$(CONDA_CREATE) --prefix $(AZURITE) 'nodejs>=26'
 	PATH="$(AZURITE)/bin:$$PATH" npm install --global --prefix $(AZURITE) --ignore-scripts --no-audit --no-fund \
 		--loglevel error azurite@3.37.0
 	printf '#!/bin/sh\nexec $(AZURITE)/bin/node $(AZURITE)/bin/azurite-blob "$$@"\n' > $@
@@ -182,17 +184,16 @@ piece-extended: $(VENV)/.ready-platforms
 
 $(VENV)/.ready-platforms: $(WHOLE)
 	$(PYTHON) -m venv --clear $(VENV)/platforms
-	$(VENV)/platforms/bin/python -m pip install --quiet --no-compile 'skypilot==0.14.3' 'kubernetes-validate==1.37.0'
+	$(VENV)/platforms/bin/python -m pip install --quiet --no-compile 'skypilot==0.15.0' 'kubernetes-validate==1.37.0'
 	touch $@
 
-# Triton kernels run in its interpreter, and are compiled without a GPU.
-# In the environment itself, Triton would slow down every import.
+# Triton kernels run in its interpreter, and are compiled without a GPU. torch's CPU build comes without Triton.
 piece-accelerator piece-extended: export TRITON_SITE := $(abspath $(VENV))/triton
 piece-accelerator piece-extended: $(VENV)/.ready-triton
 
 $(VENV)/.ready-triton: $(WHOLE)
 	$(VENV)/bin/python -m pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/triton \
-		$(CONSTRAINTS) 'triton==3.7.1' fla-core
+		$(CONSTRAINTS) 'triton==3.9.0' fla-core
 	touch $@
 
 # One test at a time: each holds several copies of the reference model in memory.
@@ -210,7 +211,7 @@ piece-lowest piece-newest: piece-%: setup-%
 
 # Both environments are resolved again on every run, because new releases change them.
 setup-lowest: $(READY)
-	$(PYTHON) -m venv $(VENV)/lowest
+	$(OLDEST_PYTHON) -m venv $(VENV)/lowest
 	$(VENV)/bin/python -m tests.requirements > $(VENV)/lowest/constraints.txt
 	$(UV_INSTALL) --python $(VENV)/lowest/bin/python --upgrade -c $(VENV)/lowest/constraints.txt -e '.[dev]'
 
@@ -242,7 +243,7 @@ format: $(WHOLE)
 
 # torch and its GPU libraries are not pinned, because they depend on the build that TORCH selects.
 lock: $(WHOLE)
-	echo '$(TORCH)' | uv pip compile pyproject.toml --quiet --upgrade --universal --python-version 3.11 --all-extras \
+	echo '$(TORCH)' | uv pip compile pyproject.toml --quiet --upgrade --universal --python-version 3.14 --all-extras \
 		--constraints - --no-emit-index-url --no-annotate --no-header | \
 		grep -vE '^(torch|triton|nvidia-.*|cuda-.*|setuptools)==' > constraints.new
 	mv constraints.new constraints.txt

@@ -153,7 +153,6 @@ def unpack(commit: str, directory: Path) -> None:
     """Write the files of a commit to `directory`."""
     packed = subprocess.check_output(["git", "archive", commit], cwd=fleet.ROOT)
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
         archive.extractall(directory)
 
 

@@ -107,6 +107,7 @@ def test_tutorial_quotes_the_example_scripts() -> None:
     assert set(engine.splitlines()) <= set((EXAMPLES / "deepspeed_loop.py").read_text().splitlines())
 
 
+@pytest.mark.filterwarnings("ignore:Module globals is missing a __spec__.loader")  # `run_path` sets no spec
 def test_sharding_example_runs() -> None:
     model = runpy.run_path(str(EXAMPLES / "toy.py"))["build_model"]()
     exec(code_blocks(PAGES["docs/reference/public-api.md"], "python")[0], {"model": model})

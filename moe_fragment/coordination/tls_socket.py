@@ -141,13 +141,13 @@ class TlsSocket:
                 except ssl.SSLWantWriteError:
                     event = select.POLLOUT
                 except (ssl.SSLError, ConnectionError) as error:
-                    if isinstance(error, ssl.SSLError) and not _is_disconnect(error):
+                    if isinstance(error, ssl.SSLError) and not isinstance(error, _DISCONNECTED):
                         self._failure = self._explain(error)
                         continue
                     if not self._has_received and (refusal := self._read_alert()) is not None:
                         self._failure = refusal
                         continue
-                    if operation == self._tls.read and _is_system_error(error):
+                    if operation == self._tls.read and isinstance(error, BrokenPipeError):
                         return 0  # OpenSSL could not send its alert about the end of the stream
                     raise BrokenPipeError(errno.EPIPE, "the peer closed the connection") from None
                 if self._timeout_s == 0 or not waits:
@@ -169,7 +169,7 @@ class TlsSocket:
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError, ConnectionError):
             pass
         except ssl.SSLError as error:
-            return None if _is_disconnect(error) else self._explain(error)
+            return None if isinstance(error, _DISCONNECTED) else self._explain(error)
         return None
 
     def _explain(self, error: ssl.SSLError) -> OSError:
@@ -193,15 +193,6 @@ class TlsSocket:
                         socket.socket.send(self._tls, TLS_REQUIRED.ljust(64))
                 return AuthenticationError(f"the peer does not use TLS 1.3; {TLS_MISMATCH}")
         return ConnectionAbortedError(errno.EBADMSG, f"data was modified in transit (TLS: {detail})")
-
-
-def _is_system_error(error: OSError) -> bool:
-    """Return whether a socket call has failed. With OpenSSL 3.6, Python 3.11 raises a plain `SSLError` for that."""
-    return getattr(error, "library", None) == "SYS"
-
-
-def _is_disconnect(error: ssl.SSLError) -> bool:
-    return isinstance(error, _DISCONNECTED) or _is_system_error(error)
 
 
 def _key_usage_bytes(size_bytes: int) -> int:

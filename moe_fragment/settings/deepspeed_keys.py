@@ -114,7 +114,11 @@ _ZERO = {
     },
     "cpu_offload_param": Unsupported("remove it, only the optimizer can be offloaded"),
     "mics_shard_size": Unsupported(off=(-1,)),
-    **_keys(Unsupported(), "zenflow legacy_stage1 mics_hierarchical_params_gather zeropp_loco_param"),
+    **_keys(
+        Unsupported(),
+        "zenflow reflow legacy_stage1 mics_hierarchical_params_gather zeropp_loco_param "
+        "retain_gpu_grad_partition_until_step",
+    ),
 }
 
 KEYS: dict[str, Any] = {
@@ -173,7 +177,7 @@ KEYS: dict[str, Any] = {
             Unsupported("remove it, ranks divide the LM head's tokens instead", off=(False, "torch")),
             "vocab_parallel_lm_head vocab_parallel_ce_backend",
         ),
-        **_keys(Unsupported(), "keep_module_on_host replace_with_kernel_inject kernel_inject"),
+        **_keys(Unsupported(), "keep_module_on_host replace_with_kernel_inject kernel_inject vocab_parallel_embedding"),
     },
     "sequence_parallel_size": Unsupported(off=(1,)),
     "expert_parallel": Unsupported("set experts.expert_parallel in the recipe"),
@@ -185,7 +189,7 @@ KEYS: dict[str, Any] = {
         Unsupported(),
         "autotuning hybrid_engine data_efficiency datastates weight_quantization nebula compression_training "
         "quantize_training sparse_gradients eigenvalue sparse_attention elasticity graph_harvesting "
-        "curriculum_learning progressive_layer_drop",
+        "curriculum_learning progressive_layer_drop quantization deterministic_mode",
     ),
 }
 """The schema of a DeepSpeed configuration. Maps each key to a type, a tuple of choices, a nested schema, `OrAuto` or

@@ -149,11 +149,9 @@ def test_hang_up_wakes_a_receiver_and_sends_nothing_in_plain(stack):
     assert PAYLOAD[:16] not in proxy.captured
 
 
-def test_socket_error_from_a_newer_openssl_is_a_disconnect(stack, monkeypatch):
+def test_broken_pipe_from_openssl_is_a_disconnect(stack, monkeypatch):
     client, _ = map(stack.enter_context, secure_pair(DERIVED))
-    error = ssl.SSLError(ssl.SSL_ERROR_SYSCALL, "[SYS] unknown error")
-    error.library = "SYS"
-    error.reason = None
+    error = BrokenPipeError()
     monkeypatch.setattr(client._tls, "read", mock.Mock(side_effect=error))
     monkeypatch.setattr(client._tls, "write", mock.Mock(side_effect=error))
     assert client.recv(1) == b""

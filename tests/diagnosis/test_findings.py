@@ -209,7 +209,6 @@ def test_short_and_partial_logs(tmp_path: Path) -> None:
 
 def test_logs_of_earlier_versions(tmp_path: Path) -> None:
     with tarfile.open(ROOT / "tests" / "released" / "runs.tar.xz") as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
         packed.extractall(tmp_path)
     runs = [
         *(tmp_path / "runs" / "released").glob("*-s0"),

@@ -94,7 +94,7 @@ def little_shared_memory(bed: Bed) -> None:
     bed.patch.setattr(shutil, "disk_usage", lambda path: small if path == limits.SHARED else measure(path))
 
 
-@detects("warning", "deepspeed 0.16.0 is outside the supported range", "pip install 'deepspeed.*0.19.8")
+@detects("warning", "deepspeed 0.16.0 is outside the supported range", "pip install 'deepspeed.*0.20.4")
 def old_deepspeed(bed: Bed) -> None:
     folder = bed.home / "site" / "deepspeed-0.16.0.dist-info"
     folder.mkdir(parents=True)

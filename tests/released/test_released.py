@@ -35,7 +35,6 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Unpack the working directory of the released runs, as it was when both were killed."""
     shutil.copytree(HERE / "fleet", tmp_path, dirs_exist_ok=True)
     with tarfile.open(HERE / "runs.tar.xz") as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
         packed.extractall(tmp_path)
     monkeypatch.chdir(tmp_path)
     return tmp_path

@@ -22,7 +22,6 @@ from tests.remote_storage.disks import PASSWORD
 def home(tmp_path, monkeypatch):
     shutil.copytree(HERE / "fleet", tmp_path, dirs_exist_ok=True)
     with tarfile.open(HERE / "bucket.tar.xz") as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
         packed.extractall(tmp_path)
     monkeypatch.setenv(SECRET, PASSWORD)
     return tmp_path

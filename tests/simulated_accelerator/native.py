@@ -16,7 +16,7 @@ from pathlib import Path
 
 from filelock import FileLock
 
-TORCH_RELEASES = ("2.13",)
+TORCH_RELEASES = ("2.16",)
 """The releases on which the simulator's own tests pass. It implements C++ interfaces that change between releases."""
 _SOURCES = Path(__file__).with_name("csrc")
 _FLAGS = ("-std=c++20", "-O0", "-shared", "-fPIC")

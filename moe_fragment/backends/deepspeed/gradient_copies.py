@@ -85,6 +85,7 @@ def _flatten_gradients(zero: Any, pipeline_parallel: bool = False) -> None:
     for index, parts in zero.averaged_gradients.items():
         sizes = [part.numel() for part in parts]
         zero.averaged_gradients[index] = list(join_gradients(parts, torch.float32).split(sizes))
+        zero.all_grad_tensors[index] = None  # ZeRO would keep the separate gradients until its step
 
 
 def _chunks_for_norm(zero: Any, size: int, for_clipping: bool = False) -> Any:
@@ -111,12 +112,12 @@ def _accumulate_in_batches(zero: Any, clear_lp_grads: bool = False) -> None:
 
 
 def _norm_in_chunks(
-    zero: Any, size: int, gradients: Sequence[torch.Tensor], params: Sequence[Any], norm_type: float = 2
+    zero: Any, size: int, gradients: Sequence[torch.Tensor], params: Sequence[Any], **options: Any
 ) -> Any:
     if len(gradients) == 1:
         gradients = gradients[0].reshape(-1).split(size)
         params = [*params[:1]] * len(gradients)  # DeepSpeed pairs each gradient with a parameter
-    return type(zero).get_grad_norm_direct(zero, gradients, params, norm_type)
+    return type(zero).get_grad_norm_direct(zero, gradients, params, **options)
 
 
 def _all_reduce_in_chunks(engine: Any, size: int, bucket: Sequence[torch.Tensor], **options: Any) -> None:

@@ -226,6 +226,8 @@ class ZeroShards(ShardedState):
             return
         for index, flat in enumerate(flats):
             self.zero.averaged_gradients[index] = [flat]
+            if self._kind == "flat":  # ZeRO would keep the replaced gradients until its step
+                self.zero.all_grad_tensors[index] = None
 
     def discard_step(self) -> None:
         engine = self.engine.deepspeed
@@ -243,6 +245,9 @@ class ZeroShards(ShardedState):
             if self._offloads:
                 # Otherwise the next step would add to the host's accumulators, and inherit the overflow flag.
                 self.zero.micro_step_id = -1
+                self.zero._offload_accumulated_param_ids.clear()
+                self.zero._offload_partition_only_param_ids.clear()
+                self.zero._offload_unpublished_param_ids.clear()
                 self.zero.reset_cpu_buffers()
         self._clear_gradients()
         engine.micro_steps -= engine.micro_steps % self.engine.accumulation

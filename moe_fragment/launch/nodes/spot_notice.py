@@ -12,6 +12,7 @@ import json
 import os
 import signal
 import threading
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 
@@ -48,6 +49,9 @@ def has_notice(endpoint: str) -> bool:
         request = urllib.request.Request(f"{endpoint}/latest/meta-data/spot/instance-action", headers=token)
         with opener.open(request, timeout=_TIMEOUT_S) as response:
             return "action" in json.load(response)
+    except urllib.error.HTTPError as error:
+        error.close()  # it holds the response
+        return False
     except (OSError, ValueError, TypeError, http.client.HTTPException):
         return False
 

@@ -10,7 +10,8 @@ from moe_fragment.launch.platforms.torch_build import select_torch_script, torch
 
 HOME = "~/.moe-fragment"
 """The directory on each machine. SkyPilot does not quote the targets of file mounts, so they contain no user's text."""
-PYTHON = "3.11"
+PYTHON = "3.14"
+"""Older GPUs and drivers need torch 2.14 or earlier, which has no build for Python 3.15."""
 _INSTALL = 'uv pip install --python "$VIRTUAL_ENV"'
 _RECENT_UV = "uv>=0.14"
 """The uv of a machine's image may not know all backends of torch."""

@@ -143,7 +143,8 @@ def open_safetensors(path: Path, *, keep_open: bool = False) -> dict[str, FileTe
         ValueError: the file is damaged, or has an unsupported dtype.
     """
     file = _OpenFile(path)
-    with open(file.descriptor, "rb", closefd=False) as stream:
+    # The default buffer would read 128 KiB for a short header.
+    with open(file.descriptor, "rb", buffering=4096, closefd=False) as stream:
         header, data_offset = read_header(stream, path.name, os.fstat(file.descriptor).st_size)
     tensors = {}
     for key, entry in header.items():

@@ -73,11 +73,11 @@ def test_only_a_single_machine_has_no_limit(monkeypatch, nodes, torch):
 
 @pytest.mark.parametrize(("bob", "is_adopted"), [({}, True), (HOSTS, True), (skypilot(), False)])
 def test_jobs_adopt_the_libraries_of_own_machines(monkeypatch, bob, is_adopted):
-    install_here(monkeypatch, transformers="5.24.0", deepspeed="0.19.8+abc")
+    install_here(monkeypatch, transformers="5.24.0", deepspeed="0.20.99+abc")
     write(ada=RENTED_H100, bob=bob)
     assert run_setup().returncode == 0
     arguments = Path("installed").read_text().splitlines()
-    assert ({"transformers==5.24.0", "deepspeed==0.19.8"} <= set(arguments)) == is_adopted
+    assert ({"transformers==5.24.0", "deepspeed==0.20.99"} <= set(arguments)) == is_adopted
     assert ("constraints.txt" in arguments) != is_adopted  # its pins would conflict
     assert "-c constraints.txt" in task()["setup"]
 
