@@ -15,7 +15,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 TLS = "MOE_FRAGMENT_TLS"
 """The environment variable that holds `off`, or a directory of certificates."""
@@ -23,7 +23,7 @@ TLS_MISMATCH = f"all hosts need this version of moe_fragment, and {TLS}=off on a
 TLS_REQUIRED = b"moe_fragment requires TLS"
 """A server's reply to a client that does not use TLS."""
 
-Buffer: TypeAlias = bytes | bytearray | memoryview
+type Buffer = bytes | bytearray | memoryview
 
 KEY_LIMIT_BYTES = 1 << 38
 """The most that a connection sends: 2^24 full records, where RFC 8446, section 5.5 allows an AES-GCM key 2^24.5."""
@@ -135,7 +135,7 @@ class TlsSocket:
                 if self._failure is not None:
                     raise type(self._failure)(*self._failure.args)
                 try:
-                    return int(operation(*arguments))
+                    return _run_isolated(operation, *arguments)
                 except ssl.SSLWantReadError:
                     event = select.POLLIN
                 except ssl.SSLWantWriteError:
@@ -165,8 +165,8 @@ class TlsSocket:
     def _read_alert(self) -> OSError | None:
         """Return why the server has closed a new connection. A TLS 1.3 client already sends before it can know."""
         try:
-            self._tls.read(1)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError, ConnectionError):
+            _run_isolated(self._tls.read, 1, bytearray(1))
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError, ConnectionError:
             pass
         except ssl.SSLError as error:
             return None if isinstance(error, _DISCONNECTED) else self._explain(error)
@@ -195,8 +195,24 @@ class TlsSocket:
         return ConnectionAbortedError(errno.EBADMSG, f"data was modified in transit (TLS: {detail})")
 
 
+def _run_isolated(operation: Callable[..., Any], *arguments: Any) -> int:
+    """Run a TLS operation, and keep its failure from affecting other connections.
+
+    Python leaves a failed system call in OpenSSL's per-thread error queue. Each later operation of the thread that
+    would block then raises that error, on any connection. See https://github.com/python/cpython/issues/148594.
+    """
+    try:
+        return int(operation(*arguments))
+    except OSError as error:
+        if not isinstance(error, ssl.SSLError):
+            # The module has no function that clears the queue, but it does so when it rejects a list of ciphers.
+            with contextlib.suppress(ssl.SSLError):
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("none")
+        raise
+
+
 def _key_usage_bytes(size_bytes: int) -> int:
     return size_bytes + math.ceil(size_bytes / _RECORD_BYTES) * _RECORD_OVERHEAD_BYTES
 
 
-Connection: TypeAlias = socket.socket | TlsSocket
+type Connection = socket.socket | TlsSocket

@@ -159,6 +159,22 @@ def test_broken_pipe_from_openssl_is_a_disconnect(stack, monkeypatch):
         client.sendall(PAYLOAD)
 
 
+@pytest.mark.parametrize("operation", ["send", "receive"])
+def test_broken_connection_does_not_break_another_in_the_same_thread(stack, operation):
+    broken, _ = map(stack.enter_context, secure_pair(DERIVED))
+    client, server = map(stack.enter_context, secure_pair(DERIVED))
+    hang_up(broken)
+    if operation == "send":
+        with pytest.raises(BrokenPipeError):
+            broken.sendall(PAYLOAD)
+    else:
+        assert broken.recv(1) == b""
+    with pytest.raises(BlockingIOError):
+        client.recv(1, socket.MSG_DONTWAIT)
+    server.sendall(b"alive")
+    assert read_exactly(client, 5) == b"alive"
+
+
 def test_incomplete_record_does_not_block_a_receive_beyond_its_timeout(stack):
     client, server = map(stack.enter_context, secure_pair(DERIVED))
     with socket.socket(fileno=socket.dup(client.fileno())) as raw:
