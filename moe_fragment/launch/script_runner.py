@@ -24,6 +24,7 @@ from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.out_of_memory import explain_out_of_memory
+from moe_fragment.launch.start_method import default_to_fork
 from moe_fragment.launch.startup_phases import PHASES, reached_phases
 from moe_fragment.run_directory import mark_script_finished
 from moe_fragment.schema import ConfigError
@@ -44,6 +45,7 @@ def main() -> NoReturn:
         parser.add_argument(option)
     parser.add_argument("overrides", nargs="*")
     options = parser.parse_args()
+    default_to_fork()
     rank = os.environ.get("RANK", "0")
     script = ""
     try:

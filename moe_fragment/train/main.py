@@ -15,6 +15,7 @@ from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.out_of_memory import explain_out_of_memory
+from moe_fragment.launch.start_method import default_to_fork
 from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.observe.run_warnings import run_warnings
 
@@ -48,6 +49,7 @@ def arguments() -> argparse.ArgumentParser:
 def main(argv: list[str] | None = None) -> None:
     """Run one rank, then exit with code 0 on success, 2 for invalid input and 1 for any other error."""
     options = arguments().parse_args(argv)
+    default_to_fork()
     logging.basicConfig(level=logging.WARNING, format="%(levelname)s %(name)s: %(message)s")
     warnings.filterwarnings("ignore", category=FutureWarning, module="torch.distributed")
     world = None

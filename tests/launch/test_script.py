@@ -132,6 +132,25 @@ def test_every_exit_flushes_files_and_runs_atexit_handlers(script, ending, code,
     assert is_script_finished(Path("runs/own/ada")) == finished
 
 
+def test_script_without_a_main_guard_can_start_workers(script):
+    script.write_text(
+        f"{JOINS}import multiprocessing\n"
+        "print('script')\n"
+        "worker = multiprocessing.Process(target=lambda: print('worker'))\n"
+        "worker.start()\n"
+        "worker.join()\n"
+    )
+    rank = run_rank()
+    assert rank.returncode == 0, rank.stderr
+    assert rank.stdout.split() == ["script", "worker"]
+
+
+def test_script_can_choose_its_start_method(script):
+    script.write_text(f"{JOINS}import multiprocessing\nmultiprocessing.set_start_method('spawn')\n")
+    rank = run_rank()
+    assert rank.returncode == 0, rank.stderr
+
+
 @pytest.mark.parametrize(
     "command", [pytest.param(LAUNCH, marks=pytest.mark.slow), JOIN], ids=["launch", "join"]
 )

@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.parent_watch import LAUNCH_PID, exit_with_parent
+from moe_fragment.launch.start_method import default_to_fork
 from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.selftest.results import RECORDS
 
@@ -55,6 +56,7 @@ def _measure(task: str, arguments: list[str]) -> Iterator[dict[str, Any]]:
 def main() -> NoReturn:
     """Run the task that the command line names. Exit without interpreter shutdown, which can crash gloo."""
     directory, task, *arguments = sys.argv[1:]
+    default_to_fork()
     exit_with_parent(int(os.environ[LAUNCH_PID]))
     try:
         for record in _measure(task, arguments):
