@@ -3,9 +3,7 @@
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-_Class = TypeVar("_Class", bound=type[Any])
+from typing import Any
 
 
 class Alias:
@@ -25,13 +23,13 @@ class Alias:
         delattr(instance, self.target)
 
 
-def renamed_fields(**new_names: str) -> Callable[[_Class], _Class]:
+def renamed_fields[Class: type[Any]](**new_names: str) -> Callable[[Class], Class]:
     """Keep the old names of a keyword-only dataclass's fields, given as `old="new"`, as arguments and attributes.
 
     An old argument overrides the new one, because `dataclasses.replace` passes every field under its new name too.
     """
 
-    def decorate(cls: _Class) -> _Class:
+    def decorate(cls: Class) -> Class:
         initialize = cls.__init__
         signature = inspect.signature(initialize)
         parameters = list(signature.parameters.values())

@@ -113,7 +113,7 @@ def read_manifest(checkpoint: Path) -> tuple[dict[str, Any], str]:
         raise CheckpointError(f"{checkpoint}: no checkpoint there ({MANIFEST} is missing)") from None
     except OSError as error:
         raise DamagedError(f"{path}: cannot be read ({error.strerror})") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise DamagedError(f"{path}: damaged") from None
     if not isinstance(fields, dict) or "version" not in fields:
         raise DamagedError(f"{path}: damaged")
@@ -156,7 +156,7 @@ def is_final_checkpoint(run: Path, step: int) -> bool:
         sizes = {file["name"]: file["bytes"] for file in manifest["files"]}
         intact = all((path / name).stat().st_size == size for name, size in sizes.items())
         return intact and bool(manifest["sync"]["ended"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return False
 
 
@@ -185,9 +185,9 @@ def read_failed_over(run: Path) -> tuple[str, ...]:
         names = json.loads(path.read_text(encoding="utf-8"))
         if isinstance(names, list) and all(isinstance(name, str) for name in names):
             return tuple(names)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ()
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         pass
     raise ConfigError(
         f'{path}: damaged; expected a JSON list of the clusters whose experts have failed over, such as ["oregon"]'
@@ -225,7 +225,7 @@ def pop_restart_request(run: Path) -> str:
     try:
         reason = path.read_text(encoding="utf-8")
         path.unlink()
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""
     return reason
 
@@ -251,7 +251,7 @@ def read_change_stop(run: Path) -> list[str] | None:
     """
     try:
         return [*json.loads((run / _CHANGE_STOP).read_text(encoding="utf-8"))]
-    except (OSError, ValueError, TypeError, RecursionError):
+    except OSError, ValueError, TypeError, RecursionError:
         return None
 
 
@@ -297,7 +297,7 @@ def read_finished_elsewhere(cluster_directory: Path) -> str:
     """Return what `write_finished_elsewhere` has recorded, or an empty string."""
     try:
         return (cluster_directory / _FINISHED_ELSEWHERE).read_text(encoding="utf-8")
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""
 
 
@@ -324,7 +324,7 @@ def _write_number(path: Path, number: int) -> None:
 def _read_number(path: Path) -> int:
     try:
         return int(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -428,7 +428,7 @@ def lock_status(directory: Path) -> str:
     """Return the status that the current or most recent lock holder set, or an empty string."""
     try:
         return (directory / _LOCK).read_text(encoding="utf-8").partition(" ")[2]
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""
 
 

@@ -214,7 +214,7 @@ def _parse(text: object, kind: str) -> Decimal:
     try:
         value = Decimal(match["number"]) * factor
         finite = math.isfinite(float(value))
-    except (DecimalException, OverflowError):
+    except DecimalException, OverflowError:
         finite = False
     if not finite or value < 0:
         raise UnitError(f"{expected}: the number must be finite and not negative")

@@ -63,7 +63,7 @@ class InjectionPoints:
                 psutil.Process(int(output)) if output.isdigit() else None
             )  # the pid may not be written yet
             return process if process and process.status() == psutil.STATUS_STOPPED else None
-        except (FileNotFoundError, psutil.NoSuchProcess):
+        except FileNotFoundError, psutil.NoSuchProcess:
             return None
 
     def reach(self, moment: str, exchange: int = 0) -> None:
@@ -73,7 +73,7 @@ class InjectionPoints:
             if what != moment or int(wanted) not in (0, exchange):
                 return
             self._asked.rename(self._answered)  # atomic, so only one rank succeeds
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return
         self._answered.write_text(str(os.getpid()))
         os.kill(os.getpid(), signal.SIGSTOP)

@@ -185,7 +185,7 @@ class _Search:
         """Layer boundaries from the settings, or else the latest checkpoint; None if neither suits these clusters."""
         for given in (stored, config.given_layers or {}):
             counts = [given.get(name, 0) for name in self.names]
-            if sum(counts) == layers and all(map(operator.ge, counts, self._stages_C)):
+            if sum(counts) == layers and all(map(operator.ge, counts, self._stages_C, strict=True)):
                 self.fixed = [0, *accumulate(counts)]
 
     def partition(self, bounds: Sequence[int], warmups: Sequence[int]) -> ClusterPartition:

@@ -50,7 +50,7 @@ def read_identity(directory: Path) -> Identity | None:
     """Return the last start that used a cluster's run directory, or None if that is not recorded."""
     try:
         identity = IDENTITY.validate_json((directory / _IDENTITY_FILE).read_bytes())
-    except (OSError, ValueError):  # every manifest has the identity too
+    except OSError, ValueError:  # every manifest has the identity too
         return None
     return identity if identity.run else None
 
@@ -114,5 +114,5 @@ def _read(piece: Piece) -> Piece:
         return replace(piece, damage=f"{error.filename}: missing from the checkpoint")
     except OSError as error:
         return replace(piece, damage=f"{error.filename}: cannot be read ({error.strerror})")
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return replace(piece, damage=f"{path / MANIFEST}: its list of files is damaged")

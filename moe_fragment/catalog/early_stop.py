@@ -23,7 +23,7 @@ class EarlyStop(BaseModel):
         """Return the decision that a cluster has recorded, if any."""
         try:
             return EarlyStop.model_validate_json((directory / EARLY_STOP_FILE).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     @staticmethod

@@ -35,7 +35,7 @@ def read_first_saves(run: Path) -> FirstSaves | None:
     """Return the record in a cluster's run directory, or None if it is missing or damaged."""
     try:
         return _RECORD.validate_json((run / _FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -55,5 +55,5 @@ def _retired_clusters(listings: Iterable[Listing]) -> set[str]:
 def _read_published(directory: Path) -> Listing | None:
     try:
         return LISTING.validate_json((directory / _PUBLISHED).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

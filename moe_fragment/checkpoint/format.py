@@ -401,7 +401,7 @@ class Checkpoint:
                     self._pieces.setdefault((kind, name), []).append((int(offset), file["name"], key))
         except CheckpointError:
             raise
-        except (KeyError, TypeError, ValueError, AttributeError):
+        except KeyError, TypeError, ValueError, AttributeError:
             raise DamagedError(f"{path / MANIFEST}: its list of files is damaged") from None
         for pieces in self._pieces.values():
             pieces.sort()

@@ -11,7 +11,7 @@ import pkgutil
 from abc import abstractmethod
 from collections.abc import Callable
 from types import ModuleType
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import torch
 
@@ -100,13 +100,11 @@ Stage = ValueFormat | Sparsifier
 STAGES: dict[str, type[Stage]] = {}
 """The registered stage classes, keyed by their name in recipes."""
 
-_S = TypeVar("_S", ValueFormat, Sparsifier)
 
-
-def stage(name: str) -> Callable[[type[_S]], type[_S]]:
+def stage[S: (ValueFormat, Sparsifier)](name: str) -> Callable[[type[S]], type[S]]:
     """Return a class decorator that registers a codec stage under `name`."""
 
-    def register(cls: type[_S]) -> type[_S]:
+    def register(cls: type[S]) -> type[S]:
         known = STAGES.setdefault(name, cls)
         if known is not cls:
             raise ValueError(

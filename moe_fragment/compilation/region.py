@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch.utils.checkpoint import checkpoint
-
-T = TypeVar("T")
 
 NOT_COMPILED: Any = object()
 """The result of a call for which no compiled graph exists."""
@@ -40,7 +38,7 @@ def is_compiling_regions() -> bool:
     return _runner is not None
 
 
-class Region(Generic[T]):
+class Region[T]:
     """A pure function of positional tensors, constants and module views. It returns one tensor or a tuple of them.
 
     Args:
@@ -81,14 +79,14 @@ class Region(Generic[T]):
         return call(self.function, recompute, *args)
 
 
-def call(function: Callable[..., T], recompute: bool, *args: Any) -> T:
+def call[T](function: Callable[..., T], recompute: bool, *args: Any) -> T:
     """Call `function`, under activation checkpointing if `recompute` is set."""
     if recompute:
-        return cast("T", checkpoint(function, *args, use_reentrant=False, preserve_rng_state=False))
+        return checkpoint(function, *args, use_reentrant=False, preserve_rng_state=False)
     return function(*args)
 
 
-def region(
+def region[T](
     name: str,
     *,
     needs_grad: bool = False,

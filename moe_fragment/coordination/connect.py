@@ -8,7 +8,7 @@ import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.coordination.lease import lease_clock
@@ -22,7 +22,6 @@ from moe_fragment.units import format_duration
 CONNECT_TIMEOUT_S = 5.0
 """The timeout of a single TCP connection attempt."""
 _RETRY_S = 0.25
-T = TypeVar("T")
 
 
 class Transport(Protocol):
@@ -71,7 +70,7 @@ class TcpTransport:
         return self._credentials.wrap(connection, connecting=True)
 
 
-def connect_with_retry(
+def connect_with_retry[T](
     transport: Transport,
     patience_s: float,
     handshake: Callable[[Connection, float], T],

@@ -126,7 +126,7 @@ class Coordinator:
     def _accept(self) -> None:
         try:
             connection, origin = self._listener.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         except OSError:  # out of descriptors, for instance
             self._loop.remove_reader(self._listener)

@@ -20,7 +20,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from moe_fragment.coordination.object_store import StoreClient
 from moe_fragment.coordination.quorum_chain import QuorumRecord
@@ -34,7 +34,6 @@ _STALL_TIMEOUTS = 0.75
 """A cluster whose writes hang from the same moment as the leader's has been silent for less than a timeout by then."""
 _LEFT = "left-"
 """The prefix of the objects by which attempts give up their leases, for leaders that did not see them leave."""
-T = TypeVar("T")
 
 
 class StoreRequest(NamedTuple):
@@ -44,7 +43,7 @@ class StoreRequest(NamedTuple):
     arguments: tuple[Any, ...]
 
 
-Requests = Generator[StoreRequest, Any, T]
+type Requests[T] = Generator[StoreRequest, Any, T]
 
 
 @dataclass(frozen=True)
@@ -78,7 +77,7 @@ class Entry:
         return Entry(number, fields["leader"], fields["timeout_s"], quorum)
 
 
-def run_requests(client: StoreClient, requests: Requests[T]) -> T:
+def run_requests[T](client: StoreClient, requests: Requests[T]) -> T:
     """Send the requests of a generator to the store, and return its result."""
     result = None
     while True:

@@ -49,7 +49,7 @@ def unpack(body: bytes | bytearray) -> Message:
     """Decode a message without its length prefix. Raise ConnectionError if it is not a JSON object."""
     try:
         message = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         message = None
     if not isinstance(message, dict):
         raise ConnectionError("the peer sent a message that is not a JSON object")

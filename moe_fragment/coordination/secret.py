@@ -35,7 +35,7 @@ _CHALLENGE_BYTES = 32
 _PROOF_BYTES = 32
 _TLS_HANDSHAKE = b"\x16\x03"
 
-Handshake = Generator[bytes | int, bytes, None]
+Handshake = Generator[bytes | int, bytes]
 """A handshake generator. It yields either bytes to send or the number of bytes it needs to receive."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -28,7 +28,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig
 
 Sequences = npt.NDArray[np.int64]
-Source: TypeAlias = Dataset | PreparedShards | MegatronFiles | TokenFiles
+type Source = Dataset | PreparedShards | MegatronFiles | TokenFiles
 
 
 class Preparation(NamedTuple):
@@ -200,7 +200,7 @@ def open_domain(
     try:
         sources = read_datasets(config, name, cluster, cache, workers, None if out else lookup, report)
         fields = list(config.paths(name, cluster)) or ["builtin"]
-        parts = list(map(tokenize, fields, sources))
+        parts = list(map(tokenize, fields, sources, strict=True))
         if tokens := [part for part in parts if isinstance(part, TokenFiles)]:
             fingerprint = "+".join(part.fingerprint for part in tokens)
             domain = TextDomain(tokens, fingerprint, config, tokenizer.eos_token_id)

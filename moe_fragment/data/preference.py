@@ -95,7 +95,7 @@ def _decoded_answers(answers: tuple[Any, Any]) -> list[Any]:
 
 
 def _text_pair(cells: dict[str, Any], answers: list[Any]) -> list[Completion]:
-    texts = list(map(as_text, answers, ANSWERS))
+    texts = list(map(as_text, answers, ANSWERS, strict=True))
     if prompt := as_text(cells.pop("prompt", ""), "prompt"):
         if is_filled(cells.get("system")) and system_text(cells["system"]).strip() not in prompt:
             raise RowError(

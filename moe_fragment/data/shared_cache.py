@@ -8,14 +8,12 @@ import os
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from filelock import FileLock
 
 from moe_fragment.schema import ConfigError
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 def cache_folder(cache_dir: str | None) -> Path:
@@ -47,7 +45,7 @@ def file_state(path: Path) -> tuple[str, int, int, int]:
     return str(path.absolute()), stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
 
 
-def get_or_create(
+def get_or_create[T](
     path: Path, make: Callable[[Path], None], read: Callable[[Path], T], *, wait: bool = True
 ) -> T:
     """Return `read(path)`, first creating the file atomically with `make` while other processes wait.

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
-T = TypeVar("T")
 _GOLDEN_RATIO = 0.6180339887498949
 
 
-def spread(items: Sequence[T], count: int) -> list[T]:
+def spread[T](items: Sequence[T], count: int) -> list[T]:
     """Return one item from each of `count` equal parts of `items`, or all items if there are fewer.
 
     The position within a part varies, because a fixed stride would see only one kind of row in interleaved data.

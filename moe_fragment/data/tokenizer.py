@@ -131,7 +131,7 @@ def is_own_tokenizer(directory: Path) -> bool:
     """Return whether a directory holds the byte tokenizer or one that `init` has trained."""
     try:
         config = json.loads((directory / "tokenizer_config.json").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return config.get("bos_token") == BOS and config.get("pad_token") == PAD
 

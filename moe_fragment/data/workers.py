@@ -11,9 +11,8 @@ import signal
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, wait
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 _POLL_S = 0.2
 _task: Callable[[int], Any]  # set only in workers
 
@@ -22,7 +21,7 @@ class WorkerError(RuntimeError):
     """A worker process died."""
 
 
-def parallel_map(
+def parallel_map[T](
     task: Callable[[int], T], indices: Sequence[int], workers: int, poll: Callable[[], object]
 ) -> list[T]:
     """Return `task(index)` for each index, computed by up to `workers` processes.

@@ -6,13 +6,9 @@ import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import TypeVar
-
-S = TypeVar("S")
-T = TypeVar("T")
 
 
-def run_in_thread(function: Callable[[], T]) -> Future[T]:
+def run_in_thread[T](function: Callable[[], T]) -> Future[T]:
     """Call a function in a daemon thread and return a future for its result."""
     future: Future[T] = Future()
 
@@ -26,6 +22,6 @@ def run_in_thread(function: Callable[[], T]) -> Future[T]:
     return future
 
 
-def map_in_threads(function: Callable[[S], T], items: Iterable[S]) -> list[T]:
+def map_in_threads[S, T](function: Callable[[S], T], items: Iterable[S]) -> list[T]:
     """Apply a function to all items concurrently and return the results in order."""
     return [future.result() for future in [run_in_thread(partial(function, item)) for item in items]]

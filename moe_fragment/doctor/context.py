@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from moe_fragment.doctor.background import map_in_threads
 from moe_fragment.doctor.gpus import Gpus, find_gpus
@@ -14,11 +14,10 @@ from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Host, Topology
 
-T = TypeVar("T")
 _SUBPROCESS_TIMEOUT_S = 60.0
 
 
-class Once(Generic[T]):
+class Once[T]:
     """A thread-safe lazy value: the first call computes it, and later calls reuse it."""
 
     def __init__(self, compute: Callable[[], T]) -> None:

@@ -9,13 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar, Token
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from moe_fragment.codecs import HostCopy
-
-T = TypeVar("T")
 
 _active_cache: ContextVar[RoutingCache | None] = ContextVar("routing_cache", default=None)
 
@@ -42,7 +40,7 @@ class RoutingCache:
         assert self._reset_token is not None
         _active_cache.reset(self._reset_token)
 
-    def get(self, compute: Callable[[], T]) -> T:
+    def get[T](self, compute: Callable[[], T]) -> T:
         """Record and return the result of `compute`. In a recomputation, return the next recorded result instead."""
         if self._replay is not None:
             return next(self._replay)
@@ -56,7 +54,7 @@ def has_routing_cache() -> bool:
     return _active_cache.get() is not None
 
 
-def replay(compute: Callable[[], T]) -> T:
+def replay[T](compute: Callable[[], T]) -> T:
     """Return the result of `compute`, or during activation recomputation its result in the first forward.
 
     Results are matched by the order of the calls, so `compute` must not call this function.

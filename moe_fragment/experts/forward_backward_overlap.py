@@ -20,15 +20,12 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import torch
 
-T = TypeVar("T")
-
 
 @dataclass
-class _Forward(Generic[T]):
+class _Forward[T]:
     """A forward pass that has been started in a worker thread."""
 
     result: Future[T]
@@ -37,7 +34,7 @@ class _Forward(Generic[T]):
     """Number of times this forward has been scheduled. Each time it runs to its next yield point."""
 
 
-class ForwardBackwardOverlap(Generic[T]):
+class ForwardBackwardOverlap[T]:
     """Runs a rank's micro-batches, overlapping each backward pass with the next forward pass.
 
     When a pass would wait for a cross-cluster transfer, it pauses and another pass computes.

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from moe_fragment.experts.kernels import ExpertKernel
 from moe_fragment.experts.quantized_weight import QuantizedWeight
-
-Stack = TypeVar("Stack", torch.Tensor, QuantizedWeight)
 
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
 """Attribute names of the fused weights of a transformers experts module."""
@@ -33,7 +31,7 @@ def has_frozen_weights(module: Any) -> bool:
     return hasattr(module, "lora_scaling") or not (up.requires_grad and module.down_proj.requires_grad)
 
 
-def select_experts(stack: Stack, experts: slice | None) -> Stack:
+def select_experts[Stack: (torch.Tensor, QuantizedWeight)](stack: Stack, experts: slice | None) -> Stack:
     """Return a view of some experts' weights. None selects all experts."""
     if experts is None:
         return stack

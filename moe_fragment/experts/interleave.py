@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from greenlet import greenlet
@@ -21,7 +21,6 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
 from moe_fragment.experts.forward_backward_overlap import current_overlap
 
-T = TypeVar("T")
 Hooks = tuple[Any, Any]
 
 
@@ -56,7 +55,7 @@ def yield_control() -> None:
             scheduler.greenlet.switch()
 
 
-def run_interleaved(parts: Sequence[Callable[[], T]], on_switch: Callable[[int], None]) -> list[T]:
+def run_interleaved[T](parts: Sequence[Callable[[], T]], on_switch: Callable[[int], None]) -> list[T]:
     """Run the callables in `parts` round-robin, switching whenever one calls `yield_control`. Return their results.
 
     `on_switch` receives the index of the part that runs next. Thread-local contexts that are active at a yield point,

@@ -132,7 +132,7 @@ class LiveBase:
                     return None
                 self._comparison = BaseComparison(base)
             return self._comparison.compare(records)
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             return None
 
     def _open(self, revision: str | None) -> Pretrained | None:

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import torch
 
@@ -29,7 +29,6 @@ from moe_fragment.remote_storage.address import remote_address
 from moe_fragment.remote_storage.record import SyncRecord, find_uploaded_best
 from moe_fragment.run_directory import LAUNCHED_CONFIG, DamagedError
 
-T = TypeVar("T")
 StepChoice = int | Literal["best"] | None
 """A step, the one with the best evaluation, or None for the one from which the run would resume."""
 
@@ -65,7 +64,7 @@ class StoredRun:
             advice = f"Export from {record.address}, {copying}"
         return StoredRun(run, catalog, advice)
 
-    def read(self, step: StepChoice, use: Callable[[Plan, dict[str, Checkpoint]], T]) -> T:
+    def read[T](self, step: StepChoice, use: Callable[[Plan, dict[str, Checkpoint]], T]) -> T:
         """Call `use` with the checkpoints of `step`, by default the newest. Plan again whenever one proves damaged."""
         while True:
             plan = self._plan(step)

@@ -169,7 +169,7 @@ def _logged_validation(manifest: Manifest, files: RunFiles) -> StageValidation |
 
     try:
         rows = RunLog(files.cluster_directory.parent).evaluations
-    except (RunLogError, OSError):
+    except RunLogError, OSError:
         return None
     rows = rows[(rows["step"] <= manifest.step) & rows["loss"].map(math.isfinite).astype(bool)]
     if rows.empty:

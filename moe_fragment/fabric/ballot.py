@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from functools import cache
-from typing import Any, TypeVar, get_type_hints
-
-B = TypeVar("B")
+from typing import Any, get_type_hints
 
 
 def flatten(ballot: Any) -> list[float]:
@@ -23,7 +21,7 @@ def flatten(ballot: Any) -> list[float]:
     return [] if ballot is None else [float(ballot)]
 
 
-def unflatten(numbers: Iterable[float], like: B) -> B:
+def unflatten[B](numbers: Iterable[float], like: B) -> B:
     """Rebuild another cluster's ballot from the result of `flatten`, with the structure of the ballot `like`.
 
     A field that is annotated as `int`, `bool` or an `IntEnum` gets that type. All other numbers are floats.

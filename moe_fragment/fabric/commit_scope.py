@@ -8,7 +8,7 @@ from typing import Any, Protocol, overload
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination import FleetError
-from moe_fragment.fabric.ballot import B, flatten, unflatten
+from moe_fragment.fabric.ballot import flatten, unflatten
 from moe_fragment.fabric.vote_result import OK, VoteResult
 
 
@@ -78,7 +78,7 @@ class CommitScope:
     def vote(self, outcome: int = OK) -> VoteResult[Any]: ...
 
     @overload
-    def vote(self, outcome: int, values: B) -> VoteResult[B]: ...
+    def vote[B](self, outcome: int, values: B) -> VoteResult[B]: ...
 
     def vote(self, outcome: int = OK, values: Any = ()) -> VoteResult[Any]:
         """Vote on whether to commit the work in this `with` block, and return the result common to all clusters.

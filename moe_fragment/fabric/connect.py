@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, cast
 
 import torch.distributed as dist
 
@@ -22,8 +22,6 @@ from moe_fragment.fabric.rails import Rail
 from moe_fragment.planning.cost_model.tcp_streams import streams_between
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
-
-T = TypeVar("T")
 
 
 def connect(
@@ -84,7 +82,9 @@ def connect(
     ]
     lane = Lane(layout, rank, *(groups[layout.rail] if len(layout.members) > 1 else [None]))
     control, background = (
-        dist.new_group(list(range(size)), timeout=timeout, backend="gloo") if size > 1 and needed else None
+        cast("dist.ProcessGroup", dist.new_group(list(range(size)), timeout=timeout, backend="gloo"))
+        if size > 1 and needed
+        else None
         for needed in (True, side)
     )
 
@@ -191,7 +191,7 @@ def _join(
     fabric.attach(main_rail, membership, keep=tuple(emulators), side=side_rail)
 
 
-def _wait_for_arrivals(wait: Callable[[float, int], T], config: FabricConfig) -> T:
+def _wait_for_arrivals[T](wait: Callable[[float, int], T], config: FabricConfig) -> T:
     """Call `wait(timeout_s, min_clusters)` with `fabric.start_timeout`, and if too few came, with the join timeout."""
     min_clusters = config.min_clusters_to_start or 0
     if config.start_timeout_s is not None:

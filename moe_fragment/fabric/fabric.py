@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -51,8 +51,6 @@ from moe_fragment.fabric.transfer import Transfer
 from moe_fragment.fabric.transfer_queue import TransferQueue
 from moe_fragment.fabric.vote_flags import VoteFlags
 from moe_fragment.fabric.vote_result import VoteResult
-
-T = TypeVar("T")
 
 
 class Fabric:
@@ -267,7 +265,7 @@ class Fabric:
         """Sum a CPU tensor in place over the ranks of this cluster."""
         return self.group.cluster_sum(values)
 
-    def cluster_broadcast(self, value: T) -> T:
+    def cluster_broadcast[T](self, value: T) -> T:
         """Broadcast a picklable value from local rank 0 to all ranks of this cluster."""
         return self.group.cluster_broadcast(value)
 
@@ -310,7 +308,7 @@ class Fabric:
         """
         return self._main_rail.reverse(route, rows, channel)
 
-    def collective(
+    def collective[T](
         self, act: Callable[..., T], *arguments: Any, side_step: int | None = None
     ) -> Transfer[tuple[bool, T | None]]:
         """Start a cross-cluster collective in the background. Call it only on gateways.
@@ -326,7 +324,7 @@ class Fabric:
             return self._main_rail.start_collective(act, arguments)
         return self._side_rail.start_collective(act, arguments, side_step)
 
-    def run_collective(self, act: Callable[..., T], *arguments: Any) -> tuple[bool, T | None]:
+    def run_collective[T](self, act: Callable[..., T], *arguments: Any) -> tuple[bool, T | None]:
         """Run `collective` on this cluster's gateways and wait for it. All ranks of the cluster must call this.
 
         Returns (whether it succeeded on all gateways, this gateway's result or None).
@@ -334,7 +332,7 @@ class Fabric:
         succeeded, result = self.collective(act, *arguments).wait() if self.is_gateway else (True, None)
         return bool(self.cluster_min(int(succeeded))), result
 
-    def run_on_rail(self, act: Callable[[Rail], T]) -> T | None:
+    def run_on_rail[T](self, act: Callable[[Rail], T]) -> T | None:
         """Call `act(rail)` with this gateway's rail, in the calling thread.
 
         Return the result of `act`, or None if communication has failed in the current training step.
@@ -357,7 +355,7 @@ class Fabric:
             dist.broadcast(values, src=0, group=self.control)
         return values
 
-    def in_background(self, job: Callable[[ClusterGroup, RunCollective], T], step: int) -> Transfer[T]:
+    def in_background[T](self, job: Callable[[ClusterGroup, RunCollective], T], step: int) -> Transfer[T]:
         """Start `job(group, run)` in a background thread. All ranks of the cluster must call this.
 
         The job may span several training steps. It communicates within the cluster through `group`, and with other
@@ -367,7 +365,7 @@ class Fabric:
         assert self.background.local_ranks == self.local_ranks, "background syncs need connect(side=True)"
         return self._side_rail.start_job(job, step)
 
-    def overlapped_collective(
+    def overlapped_collective[T](
         self, act: Callable[..., T], *arguments: Any
     ) -> Transfer[tuple[bool, T | None]]:
         """Start the collective `act(rail, cluster, clusters, *arguments)` in the background. Gateways only.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,8 +13,6 @@ from moe_fragment.coordination import FleetError
 from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.fabric.transfer import WaitClock
-
-T = TypeVar("T")
 
 
 class ClusterGroup:
@@ -77,7 +75,7 @@ class ClusterGroup:
                 dist.all_reduce(values, group=self.control)
         return values
 
-    def cluster_broadcast(self, value: T) -> T:
+    def cluster_broadcast[T](self, value: T) -> T:
         """Broadcast a picklable value from local rank 0 to all ranks of this cluster."""
         if self.control is None:
             return value

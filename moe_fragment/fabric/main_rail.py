@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -16,8 +16,6 @@ from moe_fragment.fabric.routes import Route, RouteTable, TwoPhase
 from moe_fragment.fabric.step_failure import StepFailure
 from moe_fragment.fabric.transfer import Transfer
 from moe_fragment.fabric.transfer_queue import TransferQueue
-
-T = TypeVar("T")
 
 
 class MainRail:
@@ -66,13 +64,13 @@ class MainRail:
 
         return self._queue.submit_two_phase(phases, rows)
 
-    def start_collective(
+    def start_collective[T](
         self, act: Callable[..., T], arguments: tuple[Any, ...]
     ) -> Transfer[tuple[bool, T | None]]:
         """Queue `run_collective` behind the earlier transfers."""
         return self._queue.submit(partial(self.run_collective, act, arguments))
 
-    def run_collective(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
+    def run_collective[T](self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
         """Call `act(rail, cluster, clusters, *arguments)` unless the step has failed. Return (succeeded, result)."""
         rail = self._routes.rail
         assert rail is not None, "only gateways communicate over a rail"

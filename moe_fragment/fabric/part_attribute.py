@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class PartAttribute(Generic[T]):
+class PartAttribute[T]:
     """A class attribute that reads and writes `instance.<part>.<name>`."""
 
     def __init__(self, part: str, name: str) -> None:

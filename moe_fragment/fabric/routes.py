@@ -23,7 +23,6 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 import torch
 
@@ -31,8 +30,7 @@ from moe_fragment._attribute_alias import Alias
 from moe_fragment.fabric.lanes import Lane
 from moe_fragment.fabric.rails import ExchangeError, PostedExchange, Rail
 
-T = TypeVar("T")
-TwoPhase = Generator[Callable[[], None] | None, None, T]
+type TwoPhase[T] = Generator[Callable[[], None] | None, None, T]
 """A transfer in two phases, written as a generator so that each phase can run on its own thread.
 The first phase queues the messages and yields a function that sends them (or None). The second receives the result.
 """

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.gateway import Gateway
@@ -28,7 +28,6 @@ from moe_fragment.fabric.transfer_queue import TransferQueue, run_timed
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 RunCollective = Callable[..., tuple[bool, Any]]
 """A function with the arguments and result of `Fabric.run_collective`."""
 
@@ -68,7 +67,7 @@ class SideRail:
         """Whether the peers have already tried the next job, on links that are now closed."""
         return self._roster.has_pending_quorum
 
-    def start_collective(
+    def start_collective[T](
         self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
     ) -> Transfer[tuple[bool, T | None]]:
         """Start a collective that may span several steps. Its failure discards no step."""
@@ -76,7 +75,7 @@ class SideRail:
             return self._main_queue.submit(lambda: (False, None))
         return self._submit(self._on_current_links(partial(self._run_collective, act, arguments, step), step))
 
-    def start_overlapped(
+    def start_overlapped[T](
         self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
     ) -> Transfer[tuple[bool, T | None]]:
         """Start a collective that belongs to the current step. Its failure discards the step."""
@@ -86,7 +85,7 @@ class SideRail:
         job = self._on_current_links(partial(self._run_overlapped, act, arguments), step)
         return self._submit(job, after=sent)
 
-    def start_job(self, job: Callable[[ClusterGroup, RunCollective], T], step: int) -> Transfer[T]:
+    def start_job[T](self, job: Callable[[ClusterGroup, RunCollective], T], step: int) -> Transfer[T]:
         """Start `job(group, run)`, where `run` runs a collective on the gateways. Collective over this cluster."""
         group = self._group
         connected = not self._is_behind
@@ -136,7 +135,7 @@ class SideRail:
         """Wait for the queued jobs and stop the thread."""
         self._thread.shutdown(wait=True)
 
-    def _on_current_links(self, job: Callable[[], T], step: int) -> Callable[[], T]:
+    def _on_current_links[T](self, job: Callable[[], T], step: int) -> Callable[[], T]:
         """Bind `job` to the links of the current quorum, even if a rendezvous happens before the job starts."""
         side = self._gateway.side
         begin = None if side is None else side.reserve(step)
@@ -149,7 +148,7 @@ class SideRail:
         self._has_mailbox = False
         return start
 
-    def _submit(self, job: Callable[[], T], after: Future[None] | None = None) -> Transfer[T]:
+    def _submit[T](self, job: Callable[[], T], after: Future[None] | None = None) -> Transfer[T]:
         def start() -> tuple[T, float]:
             if after is not None:
                 after.result()
@@ -157,7 +156,7 @@ class SideRail:
 
         return Transfer(self._thread.submit(start), self._main_queue.clock)
 
-    def _run_collective(
+    def _run_collective[T](
         self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
     ) -> tuple[bool, T | None]:
         side = self._gateway.require_side()
@@ -168,7 +167,7 @@ class SideRail:
             side.drop()
             return False, None
 
-    def _run_overlapped(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
+    def _run_overlapped[T](self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
         side = self._gateway.require_side()
         self._failure.step_needs_side = True
         try:

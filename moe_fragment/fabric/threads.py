@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -22,10 +21,8 @@ from moe_fragment.fabric.vote_result import OK
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
 
-T = TypeVar("T")
 
-
-def in_threads(topology: Topology, act: Callable[[Fabric], T]) -> dict[str, T]:
+def in_threads[T](topology: Topology, act: Callable[[Fabric], T]) -> dict[str, T]:
     """Run `act` in one thread per cluster, and return the results by cluster name.
 
     Each call receives a `Fabric`, the cluster's connection to the other clusters. All communication in `act` counts as

@@ -11,13 +11,12 @@ from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import torch
 
 from moe_fragment._attribute_alias import Alias
 
-T = TypeVar("T")
 _POLL_S = 1e-4
 """How often to check, while waiting for a transfer, whether the accelerator is idle and can run deferred work."""
 
@@ -88,7 +87,7 @@ class WaitClock:
         self.exposed_s = self.hidden_s = self.local_s = 0.0
         return counted
 
-    def wait(self, future: Future[tuple[T, float]]) -> T:
+    def wait[T](self, future: Future[tuple[T, float]]) -> T:
         """Wait for a background transfer and return its result.
 
         `future` resolves to (result, transfer duration in seconds). The time that computation stalls is added to
@@ -143,7 +142,7 @@ class WaitClock:
         self.hidden_s += max(0.0, duration_s - waited_s)
 
 
-class Transfer(Generic[T]):
+class Transfer[T]:
     """A handle to a background transfer. `wait()` returns its result and records the time spent waiting."""
 
     def __init__(self, future: Future[tuple[T, float]], clock: WaitClock) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TypeVar
 
 import torch
 
@@ -17,10 +16,8 @@ from moe_fragment.codecs import HostCopy
 from moe_fragment.fabric.routes import TwoPhase
 from moe_fragment.fabric.transfer import Transfer, WaitClock
 
-T = TypeVar("T")
 
-
-def run_timed(job: Callable[[], T]) -> tuple[T, float]:
+def run_timed[T](job: Callable[[], T]) -> tuple[T, float]:
     """Return the result of `job()` and its duration in seconds."""
     started_s = time.monotonic()
     result = job()
@@ -39,7 +36,7 @@ class TransferQueue:
         self._arrived_s = 0.0
         """The monotonic time at which the last token transfer completed."""
 
-    def submit(self, job: Callable[[], T]) -> Transfer[T]:
+    def submit[T](self, job: Callable[[], T]) -> Transfer[T]:
         """Run `job` once all earlier transfers have finished."""
 
         def start() -> tuple[T, float]:
@@ -49,7 +46,7 @@ class TransferQueue:
 
         return Transfer(self._sender.submit(start), self.clock)
 
-    def submit_two_phase(
+    def submit_two_phase[T](
         self, act: Callable[[torch.Tensor, HostCopy], TwoPhase[T]], rows: torch.Tensor | HostCopy
     ) -> Transfer[T]:
         """Start a token transfer, which may send while earlier ones are still receiving.
@@ -70,7 +67,7 @@ class TransferQueue:
         self._sender.shutdown(wait=True)
         self._receiver.shutdown(wait=True)
 
-    def _send_phase(
+    def _send_phase[T](
         self,
         act: Callable[[torch.Tensor, HostCopy], TwoPhase[T]],
         copy: HostCopy,
@@ -88,7 +85,7 @@ class TransferQueue:
         if send is not None:
             send()
 
-    def _receive_phase(self, phases: TwoPhase[T], began_s: float, done: Future[tuple[T, float]]) -> None:
+    def _receive_phase[T](self, phases: TwoPhase[T], began_s: float, done: Future[tuple[T, float]]) -> None:
         """Run the receiving half of a cross-cluster transfer.
 
         `phases` is a generator that has already sent its data and receives when resumed. `done` is set to the

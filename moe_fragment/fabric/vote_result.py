@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Generic
-
-from moe_fragment.fabric.ballot import B
 
 OK = 2
 """The outcome of a step that is committed."""
@@ -19,7 +16,7 @@ OVERFLOW = SKIPPED
 
 
 @dataclass(frozen=True)
-class VoteResult(Generic[B]):
+class VoteResult[B]:
     """The fleet's decision on whether to commit a step: the worst outcome reported by any cluster."""
 
     outcome: int

@@ -68,7 +68,7 @@ def _source_hash(backups: Path) -> bytes:
     try:
         source = (backups / _SOURCE).read_bytes()
         Checkpoint(checkpoint_path(backups, max(saved_steps(backups))))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b"none"
     return source if re.fullmatch(rb"[0-9a-f]{32}", source) else b"none"
 
@@ -76,7 +76,7 @@ def _source_hash(backups: Path) -> bytes:
 def _newest_checkpoint(directory: Path) -> Checkpoint | None:
     try:
         return Checkpoint(checkpoint_path(directory, max(saved_steps(directory))))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

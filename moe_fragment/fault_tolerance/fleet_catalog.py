@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -25,7 +25,6 @@ from moe_fragment.schema import ConfigError
 _LISTINGS = TypeAdapter(list[Listing])
 _SLICE_S = 30.0
 """A download proceeds in slices of this length, so that no time-out limits its total duration."""
-T = TypeVar("T")
 Check = Callable[[Plan, Piece, Path], None]
 """Verifies this rank's share of a piece, and raises `DamagedError` if it is corrupt."""
 
@@ -89,7 +88,7 @@ class FleetCatalog:
             self._downloaded.add(piece.key)
         return damage
 
-    def on_first_rank(self, function: Callable[[], T]) -> T:
+    def on_first_rank[T](self, function: Callable[[], T]) -> T:
         """Call `function` on the first rank, and return or raise on all. Collective over the cluster only."""
         results: list[T] = []
         error: Exception | None = None

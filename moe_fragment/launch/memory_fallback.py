@@ -57,7 +57,7 @@ def accepts(recipe: Recipe, overrides: Sequence[str]) -> bool:
     """Return whether `recipe` is valid with `overrides`."""
     try:
         with_fallback(recipe, overrides)
-    except (ConfigError, FieldError):
+    except ConfigError, FieldError:
         return False
     return True
 
@@ -168,7 +168,7 @@ class FallbackFile:
         try:
             stored = json.loads(self.path.read_text(encoding="utf-8"))
             overrides = [*map(str, stored["overrides"])] if stored["settings"] == self._key else []
-        except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        except OSError, ValueError, LookupError, TypeError, RecursionError:
             return []
         return overrides if accepts(self._recipe, overrides) else []
 

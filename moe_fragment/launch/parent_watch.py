@@ -20,7 +20,7 @@ def exit_with_parent(pid: int) -> None:
     """Start a thread that sends SIGTERM to this process when the local process `pid` exits."""
     try:
         parent_pid = psutil.Process(pid)
-    except (psutil.NoSuchProcess, ValueError):
+    except psutil.NoSuchProcess, ValueError:
         raise ConfigError(f"--parent-pid: there is no process {pid} on this machine") from None
 
     def watch() -> None:

@@ -49,7 +49,7 @@ class PreemptionNotice:
         """Return the current preemption request, or `STAY` if there is none."""
         try:
             return _WORDS.get(self._path.read_text(encoding="utf-8"), STAY)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return STAY
 
     def end(self) -> None:

@@ -75,7 +75,7 @@ class ChangeRelay:
             return
         try:
             names = json.loads(self._path.read_text(encoding="utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
         # A separate process, because the fleet's secret is read from the environment.
         command = [sys.executable, "-m", "moe_fragment.coordination.change_request", address, *names]

@@ -292,4 +292,4 @@ def _narrow_losslessly(weight: torch.Tensor) -> torch.Tensor:
     This saves memory when an fp32 run loads frozen weights from a bf16 checkpoint.
     """
     narrow = weight.bfloat16()
-    return narrow if narrow is weight or all(map(torch.equal, narrow, weight)) else weight
+    return narrow if narrow is weight or all(map(torch.equal, narrow, weight, strict=True)) else weight

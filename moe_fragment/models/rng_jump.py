@@ -37,7 +37,7 @@ def can_jump() -> bool:
     jumped, bit = torch.Generator(), _DEGREE.bit_length()
     try:
         _jump(jumped, bit)
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         return False
     expected = torch.rand(2**bit + _WORDS, generator=torch.Generator())[-_WORDS:]
     return torch.equal(torch.rand(_WORDS, generator=jumped), expected)

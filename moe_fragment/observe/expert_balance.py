@@ -43,7 +43,7 @@ def expert_balance(last_steps: Mapping[Path, int]) -> ExpertBalance | None:
     try:
         loads = [*map(sum, zip(*(record for found in records.values() for record in found), strict=True))]
         layers = _reachable_loads(loads, directories)
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return None
     shares = []
     for layer in layers:

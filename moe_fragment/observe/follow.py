@@ -265,7 +265,7 @@ def _parse_row(line: bytes, fields: Mapping[str, Any]) -> dict[str, Any] | None:
     """Parse one JSON line. Return None if it is malformed; reporting corruption is left to `RunLog`."""
     try:
         row = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(row, dict):
         return None

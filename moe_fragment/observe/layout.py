@@ -274,7 +274,7 @@ class Schema:
             version = document["version"]
         except OSError as error:
             raise RunLogError(f"{path}: cannot be read ({error.strerror})") from None
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             raise DamagedSchemaError(f"{path}: not a run log schema (damaged or half-written)") from None
         if version != VERSION:
             raise RunLogError(f"{path}: schema version {version!r}, but this package reads version {VERSION}")

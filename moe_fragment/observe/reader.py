@@ -348,7 +348,7 @@ class _Events:
                 if not all(isinstance(row[key], kind) for key, kind in _EVENT_FIELDS.items()):
                     raise ValueError("a field of a logged event has the wrong type")
                 self._rows.append({key: row[key] for key in _EVENT_FIELDS})
-            except (ValueError, KeyError, TypeError, RecursionError):
+            except ValueError, KeyError, TypeError, RecursionError:
                 log.warning("%s: skipping corrupt line %d", self._tail.path, self._tail.lines_read)
         return bool(data) or replaced
 
@@ -446,7 +446,7 @@ def _valid_lines(tail: _Tail, data: bytes) -> bytes:
             good = isinstance(row, dict) and any(
                 type(row.get(name)) is int and 0 <= row[name] <= _MAX_STEP for name in ("step", "resume_step")
             )
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             good = False
         if good:
             plain = {name: value for name, value in row.items() if _has_valid_type(name, value)}

@@ -37,7 +37,7 @@ def recent_records(
             first = max(0, records - steps - _LATER_RECORDS - _LATER_BYTES // size)
             file.seek(first * size)
             data = file.read((records - first) * size)
-    except (OSError, ValueError, KeyError, TypeError, RecursionError, struct.error):
+    except OSError, ValueError, KeyError, TypeError, RecursionError, struct.error:
         return []
     # After a rollback, the last record of a step is the valid one.
     starts = {_STEP.unpack_from(data, start)[0]: start for start in range(0, len(data) - size + 1, size)}

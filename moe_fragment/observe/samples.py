@@ -188,7 +188,7 @@ def _read_rows(path: Path, tail_bytes: int | None) -> Iterator[dict[str, Any]]:
             for line in file:
                 try:
                     row = json.loads(line)
-                except (ValueError, RecursionError):
+                except ValueError, RecursionError:
                     continue
                 if isinstance(row, dict) and isinstance(row.get("time"), int | float):
                     yield row

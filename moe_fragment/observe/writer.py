@@ -218,7 +218,7 @@ class RunWriter:
                 raise ValueError(f"scalars: the name {name!r} is reserved; rename the metric")
             try:
                 number = value if isinstance(value, int) else float(value)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 raise ValueError(
                     f"scalars: expected a number for the metric {name!r}, got {value!r}"
                 ) from None

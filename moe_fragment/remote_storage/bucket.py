@@ -22,7 +22,6 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import xxhash
 from pydantic import ValidationError
@@ -49,7 +48,6 @@ _CHECKSUM_BYTES = 16
 _SEALED = "sealed"
 _INDEX = re.compile(rf"(\d{{20}})-([ab]|{_SEALED})")
 _VARIABLES = f"{SECRET} or {SECRET_FILE}"
-T = TypeVar("T")
 
 
 class RemoteStorageError(ConfigError):
@@ -112,7 +110,7 @@ class Bucket:
             layout = json.loads(data)
             version = layout["version"]
             is_encrypted = layout["encrypted"] if version in _READABLE_VERSIONS else None
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             raise RemoteStorageError(
                 f"{self.address}/{LAYOUT_FILE} is damaged; delete it, and the next start of the run rewrites it"
             ) from None
@@ -264,7 +262,7 @@ class Bucket:
         """Delete `folder` and everything in it."""
         self._request(lambda: self._store.clear(folder))
 
-    def _request(self, request: Callable[[], T]) -> T:
+    def _request[T](self, request: Callable[[], T]) -> T:
         deadline_s, wait_s = time.monotonic() + self.patience_s, _FIRST_WAIT_S
         while True:
             try:

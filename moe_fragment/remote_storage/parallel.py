@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeVar
 
 STREAMS = 8
 """Concurrent requests per transfer. One connection to a cloud bucket carries less than 1 Gbit/s."""
-T = TypeVar("T")
-R = TypeVar("R")
 
 
-def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
+def in_parallel[T, R](function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
     """Yield `function(item)` for each item in order. At most `STREAMS` results are pending or held in memory."""
     pending: deque[Future[R]] = deque()
     with ThreadPoolExecutor(STREAMS, thread_name_prefix="remote storage") as threads:

@@ -68,7 +68,7 @@ class SyncRecord(BaseModel):
         """Return the record in a cluster's run directory, unless it is missing, damaged or not about `address`."""
         try:
             record = SyncRecord.model_validate_json((directory / _FILE).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return record if address in (None, record.address) else None
 

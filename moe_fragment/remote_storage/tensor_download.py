@@ -80,6 +80,6 @@ class TensorDownload:
                     if wanted(key)
                     for number in covering(*(start + offset for offset in tensor["data_offsets"]))
                 }
-            except (ValueError, KeyError, TypeError, AttributeError):
+            except ValueError, KeyError, TypeError, AttributeError:
                 raise DamagedObjectError(f"{name} of cluster {self._cluster} has an invalid header") from None
         return sorted(numbers.difference(header))

@@ -18,7 +18,6 @@ import torch
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FAILED, OK, FleetError
-from moe_fragment.fabric.ballot import B
 from moe_fragment.observe.layout import FAILOVER_REPLICAS, MASKED, REPLICAS
 from moe_fragment.placement import Placement
 from moe_fragment.prose import join_names
@@ -257,7 +256,7 @@ class ReplicaFailover(ReplicaPolicy):
         self._store.allocate({})
         self._store.measure()
 
-    def _all_gather(self, step: int, ballot: B) -> Mapping[int, B]:
+    def _all_gather[B](self, step: int, ballot: B) -> Mapping[int, B]:
         """Return each cluster's `ballot` by cluster index.
 
         The exchange uses the fleet's commit protocol, so that the clusters agree on whether it succeeded. Raises

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from typing import cast
 
 import psutil
 import torch
@@ -106,7 +107,9 @@ class ReplicaStore:
         ]
         groups = [(dist.new_group(ranks), dist.new_group(ranks, backend="gloo")) for ranks in stages]
         stage, rank = divmod(self.fabric.local_rank, self._width)
-        return ExpertParallel(rank, [1.0] * self._width, *groups[stage])
+        return ExpertParallel(
+            rank, [1.0] * self._width, *cast("tuple[dist.ProcessGroup, dist.ProcessGroup]", groups[stage])
+        )
 
     def held(self, stack: str) -> Sequence[int]:
         """Return the ids of the experts that this rank replicates in one layer.

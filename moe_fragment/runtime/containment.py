@@ -49,7 +49,7 @@ class ExclusionRecord:
         """Return the recorded steps; none if the file is missing or damaged."""
         try:
             return _STEPS.validate_json(self._path.read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return []
 
     def write(self, steps: list[int]) -> None:

@@ -45,7 +45,7 @@ from moe_fragment.sync.data_assignment import DataAssignment
 class StepRunner:
     """Runs one training step at a time. Its methods are collective over the fleet."""
 
-    _attempt: Generator[Step, None, None]
+    _attempt: Generator[Step]
     """The running call of `train_step`."""
 
     def __init__(
@@ -74,7 +74,7 @@ class StepRunner:
         self._outer = outer
         self._recorder = recorder
 
-    def train_step(self) -> Generator[Step, None, None]:
+    def train_step(self) -> Generator[Step]:
         """Run one attempt at the next step.
 
         The script runs the micro-batches at the `yield`. When it leaves its `with step:` block, `_resuming` continues
@@ -158,7 +158,7 @@ class StepRunner:
 
 
 @contextmanager
-def _resuming(attempt: Generator[Step, None, None]) -> Iterator[None]:
+def _resuming(attempt: Generator[Step]) -> Iterator[None]:
     """After the block, run the stages of `attempt` that follow its `yield`, or raise the block's exception there."""
     try:
         yield

@@ -99,7 +99,7 @@ def parse_yaml(text: str) -> Any:
         raise ConfigError(f"{place}not valid YAML: {error.problem}{_yaml_hint(lines)}") from None
     except (yaml.YAMLError, RecursionError, ValueError) as error:  # ValueError: a malformed date or number
         raise ConfigError(f"not valid YAML: {' '.join(str(error).split())}") from None
-    except (LookupError, AttributeError, TypeError):  # PyYAML does not validate explicitly tagged values
+    except LookupError, AttributeError, TypeError:  # PyYAML does not validate explicitly tagged values
         raise ConfigError("not valid YAML: a value does not match its !! tag; remove the tag") from None
 
 

@@ -48,7 +48,7 @@ def check_yaml_limits(text: str) -> None:
         raise LimitError(TOO_LARGE)
     try:
         _check_events(yaml.parse(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
-    except (yaml.YAMLError, UnicodeError):
+    except yaml.YAMLError, UnicodeError:
         # libyaml is much faster, but rejects some documents that the Python parser would go on to load.
         _check_events(yaml.parse(text, Loader=yaml.SafeLoader))
 

@@ -47,7 +47,7 @@ class DataRecord(BaseModel):
         """
         try:
             return DataRecord.model_validate_json((directory / DATA_RECORD).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return DataRecord()
 
     def write(self, directory: Path) -> None:

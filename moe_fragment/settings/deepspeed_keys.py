@@ -177,7 +177,10 @@ KEYS: dict[str, Any] = {
             Unsupported("remove it, ranks divide the LM head's tokens instead", off=(False, "torch")),
             "vocab_parallel_lm_head vocab_parallel_ce_backend",
         ),
-        **_keys(Unsupported(), "keep_module_on_host replace_with_kernel_inject kernel_inject vocab_parallel_embedding"),
+        **_keys(
+            Unsupported(),
+            "keep_module_on_host replace_with_kernel_inject kernel_inject vocab_parallel_embedding",
+        ),
     },
     "sequence_parallel_size": Unsupported(off=(1,)),
     "expert_parallel": Unsupported("set experts.expert_parallel in the recipe"),

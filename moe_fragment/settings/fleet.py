@@ -196,7 +196,7 @@ class FleetConfig(FleetSections):
         """Return whether the YAML file at `path` holds this configuration, ignoring formatting and field aliases."""
         try:
             return path.is_file() and to_standard(load_yaml(path)) == to_standard(parse_yaml(self.dump()))
-        except (ConfigError, FieldError):
+        except ConfigError, FieldError:
             return False
 
     def dump_topology(self) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from moe_fragment.schema import (
     FieldError,
@@ -32,8 +31,6 @@ from moe_fragment.settings.section_checks import check_cluster_names, check_fabr
 from moe_fragment.settings.storage_paths import check_no_overlap
 from moe_fragment.topology import Topology
 
-Config = TypeVar("Config", bound=FleetSections)
-
 
 def check_sections(config: FleetSections, topology: Topology) -> None:
     """Raise `FieldError` unless the settings are consistent with each other and with `topology`."""
@@ -56,7 +53,7 @@ def check_sections(config: FleetSections, topology: Topology) -> None:
     check_retirement(config.placement, topology, config.fixed_clusters_reason)
 
 
-def apply_batch_size(config: Config, topology: Topology) -> Config:
+def apply_batch_size[Config: FleetSections](config: Config, topology: Topology) -> Config:
     """Check and resolve the settings that depend on the batch size, which a script provides only in `prepare`."""
     shares = config.train.shares if isinstance(config.train.shares, dict) else {}
     batches: Sequence[float] = config.batches(topology)
@@ -74,7 +71,7 @@ def apply_batch_size(config: Config, topology: Topology) -> Config:
     return config
 
 
-def _with_automatic_overlap(config: Config, topology: Topology) -> Config:
+def _with_automatic_overlap[Config: FleetSections](config: Config, topology: Topology) -> Config:
     """Return a copy with the settings that `train.overlap: auto` chooses, except for those that the user set."""
     micro_batches = config.train.gradient_accumulation_steps
     sizes = [

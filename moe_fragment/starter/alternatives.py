@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from moe_fragment.data.lengths import LengthSample
 from moe_fragment.planning.cost_model.parameters import count_trainable
@@ -38,8 +38,6 @@ _LARGER_FACTORS = (2, 4, 16)
 _MIN_STEPS = 2
 _SMALLER_ADAPTER = "a smaller adapter may learn less"
 _NO_EXPERT_ADAPTERS = "adapts no routed experts, like model.lora.target_modules=[q_proj,...]"
-
-Value = TypeVar("Value")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -284,7 +282,9 @@ def _first(choices: Iterable[Iterator[Alternative]]) -> Iterator[Alternative]:
     return itertools.islice(itertools.chain.from_iterable(choices), 1)
 
 
-def _mildest(predict: Callable[[Value], Alternative], values: Sequence[Value]) -> Iterator[Alternative]:
+def _mildest[Value](
+    predict: Callable[[Value], Alternative], values: Sequence[Value]
+) -> Iterator[Alternative]:
     """Yield the first of increasingly drastic values with a clear gain, provided that the last has one."""
     if not values or predict(values[-1]).gain < CLEAR_GAIN:
         return

@@ -70,7 +70,7 @@ def stored_scores(sweep: Sweep, job: SweepJob) -> Scores | None:
     fingerprint = _fingerprint(_examples(sweep, job))
     try:
         stored = json.loads((job.recipe.run_directory / SCORES_FILE).read_text(encoding="utf-8"))
-    except (FileNotFoundError, ValueError):  # An interrupted write leaves invalid JSON.
+    except FileNotFoundError, ValueError:  # An interrupted write leaves invalid JSON.
         return None
     return Scores(**stored["scores"]) if stored["examples"] == fingerprint else None
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import Field, ValidationError, model_validator
 
@@ -33,7 +33,6 @@ from moe_fragment.topology.quantities import prefix_error
 
 MAX_CLUSTERS = 256
 """Maximum number of clusters in a topology file; the number of links grows quadratically."""
-_T = TypeVar("_T")
 
 
 class TopologyError(ConfigError):
@@ -264,7 +263,7 @@ def _read_links(entries: Sequence[Any], names: Sequence[str]) -> tuple[tuple[Lin
     return tuple(link for _, link in links), egress
 
 
-def _read_entries(field: str, entries: Sequence[object], read: Callable[[object], _T]) -> list[_T]:
+def _read_entries[T](field: str, entries: Sequence[object], read: Callable[[object], T]) -> list[T]:
     parsed = []
     for index, entry in enumerate(entries):
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from fractions import Fraction
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
@@ -17,8 +17,6 @@ from moe_fragment.data.sample_pool import SharedOrder
 from moe_fragment.data.site_local import SHARED, SITE_LOCAL
 from moe_fragment.data.sources import StepSamples
 
-T = TypeVar("T")
-
 
 def replayed_peer(recipe: Recipe, fleet: FleetManager) -> str | None:
     """Return the cluster whose batch a replay runs here in the current step, if any."""
@@ -29,7 +27,7 @@ def replayed_peer(recipe: Recipe, fleet: FleetManager) -> str | None:
     return names[(fleet.rank.cluster_index + 1) % len(names)]
 
 
-def read_on_first_rank(fleet: FleetManager, read: Callable[[], T]) -> T:
+def read_on_first_rank[T](fleet: FleetManager, read: Callable[[], T]) -> T:
     """Return the result of `read` on all ranks of the cluster. Only the first one calls it. Collective over them."""
     result = None
     problem = ""

@@ -50,7 +50,7 @@ def learning_rate_warning(directory: Path, train: TrainConfig, step: int) -> str
     """
     try:
         before = TrainConfig(**load_yaml(directory / "recipe.yaml")["train"])
-    except (ConfigError, ValidationError, KeyError, TypeError):
+    except ConfigError, ValidationError, KeyError, TypeError:
         return None
     if before.epochs:
         before = before.model_copy(update={"steps": DataRecord.read(directory).steps or train.steps})

@@ -153,7 +153,7 @@ def _newly_streamed(recipe: Recipe, directory: Path) -> list[str]:
     try:
         domains = load_yaml(directory / "recipe.yaml").get("data", {}).get("domains", {})
         before = {name: fields.get("streaming") for name, fields in domains.items()}
-    except (ConfigError, AttributeError):
+    except ConfigError, AttributeError:
         return []
     # A renamed stream is left to the comparison of the records, which the user can override.
     return [name for name in recipe.data.streamed if not before.get(name, any(before.values()))]
@@ -167,5 +167,5 @@ def _saved_folder(recipe: Recipe, cluster: str) -> Path:
 def _read_records(folder: Path) -> dict[str, _Record]:
     try:
         return _FORMAT.validate_json((folder / _RECORDS).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}

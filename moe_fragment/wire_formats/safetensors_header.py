@@ -53,7 +53,7 @@ def read_header(stream: BinaryIO, name: str, file_bytes: int) -> tuple[Header, i
     text = stream.read(size_bytes) if size_bytes <= _MAX_HEADER_BYTES else b""
     try:
         entries = {key: entry for key, entry in json.loads(text).items() if key != "__metadata__"}
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         raise invalid_header(name) from None
     header = parse_header(entries, name)
     data_offset = 8 + size_bytes

@@ -8,11 +8,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from moe_fragment.wire_formats.safetensors_header import Header, invalid_header, parse_header
-
-T = TypeVar("T")
 
 _SAFETENSORS = "model.safetensors"
 _PYTORCH = "pytorch_model.bin"
@@ -163,7 +161,7 @@ def _weight_names(exists: Callable[[str], bool], local_path: Callable[[str], Pat
     raise NoWeightsError
 
 
-def _map_in_threads(function: Callable[[str], T], files: Sequence[str]) -> list[T]:
+def _map_in_threads[T](function: Callable[[str], T], files: Sequence[str]) -> list[T]:
     with ThreadPoolExecutor(
         _PARALLEL_REQUESTS
     ) as pool:  # a failure cancels the requests that have not started

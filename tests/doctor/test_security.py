@@ -84,4 +84,4 @@ def test_credentials(bed, secret, tls, expected):
     checks = (credentials.secret, credentials.certificates, credentials.encryption)
     found = [f"{finding.severity}: {finding.message}" for check in checks for finding in check(context)]
     assert len(found) == len(expected), found
-    assert all(map(str.startswith, found, expected)), found
+    assert all(map(str.startswith, found, expected, strict=True)), found

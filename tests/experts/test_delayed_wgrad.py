@@ -61,7 +61,7 @@ def test_capacity_bounds_the_queue_without_changing_results() -> None:
     module = experts_of("qwen3_moe")
     (early, few), (late, _) = gradients(module, 3), gradients(module, 9)
     assert few == [2, 3, 3]
-    assert all(map(torch.equal, early, late))
+    assert all(map(torch.equal, early, late, strict=True))
 
 
 def test_frozen_weights_get_no_gradient() -> None:

@@ -123,7 +123,7 @@ def test_evaluation_is_not_quantized() -> None:
             return models[fabric.cluster].eval().model.layers[0].mlp.experts(hidden, ids, weights)
 
         outputs.append(together(clusters, work))
-    assert all(map(torch.equal, *outputs))
+    assert all(map(torch.equal, *outputs, strict=True))
 
 
 def test_non_finite_token_reaches_remote_gradients() -> None:

@@ -111,7 +111,7 @@ def test_recomputation_skips_the_down_projection(kind, layout, passes):
         recompute_layers(model)
     gradients = step(clusters, models)
     assert len(matmuls) == passes * (2 + 1 + 2)  # forward, recomputation and input gradients
-    assert all(map(torch.equal, gradients, step(*fragments(kind, layout))))
+    assert all(map(torch.equal, gradients, step(*fragments(kind, layout)), strict=True))
 
 
 @pytest.mark.parametrize("layout", ["alone", "even"])
@@ -124,4 +124,4 @@ def test_recomputation_computes_outputs_that_a_later_operation_saves(layout):
             if recomputes:
                 recompute_layers(model)
         gradients.append(step(clusters, models))
-    assert all(map(torch.equal, *gradients))
+    assert all(map(torch.equal, *gradients, strict=True))

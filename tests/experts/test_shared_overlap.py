@@ -43,7 +43,7 @@ def test_shared_experts_run_once_during_combine_with_identical_gradients(
     actual = step(clusters, models)
     assert order == ["token_combine", "shared", "combine_postprocess"]
     monkeypatch.setattr(interface, "run_overlapped_work", lambda: None)
-    assert all(map(torch.equal, actual, step(*fragments(kind, "even"))))
+    assert all(map(torch.equal, actual, step(*fragments(kind, "even")), strict=True))
 
 
 @pytest.mark.parametrize("kind", ["fragment", "glm4"])

@@ -50,8 +50,8 @@ def test_messages_of_any_size_arrive_whole(streams: int) -> None:
     thread.start()
     received["ada"] = exchange(ada, bodies)
     thread.join(scale_timeout(20.0))
-    assert all(map(torch.equal, received["ada"], others))
-    assert all(map(torch.equal, received["bob"], bodies))
+    assert all(map(torch.equal, received["ada"], others, strict=True))
+    assert all(map(torch.equal, received["bob"], bodies, strict=True))
     ada.close("shutting down")
     with pytest.raises(LinkError, match="shutting down"):
         move([], [bob], scale_timeout(5.0))

@@ -225,7 +225,7 @@ class Fleet:
                 pipe = waiting.pop(index)
                 try:
                     ok, answer = pickle.loads(pipe.recv_bytes())
-                except (EOFError, ConnectionError):
+                except EOFError, ConnectionError:
                     self._processes[index].join(GRACE_S)
                     ok, answer = False, f"the process died (exit code {self._processes[index].exitcode})"
                 if ok:

@@ -38,7 +38,7 @@ class Revision:
         command = ["git", "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-unormal"]
         try:
             status = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             return cls("unversioned", is_clean=False)
         lines = status.stdout.splitlines()
         commit = next(line.split()[-1] for line in lines if line.startswith("# branch.oid"))

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from moe_fragment.coordination.election_log import Requests
 from moe_fragment.coordination.object_store.outage_clock import OutageClock
 from tests.simulation.scheduler import HEARTBEAT_S, Machine, Process, Scheduler, Task
 
-T = TypeVar("T")
 CLOSED = None
 """The message with which a channel ends."""
 INBOX = "inbox"
@@ -74,7 +73,7 @@ class Host(Process):
             self.after(_POLL_S, self.clock.record_end, INBOX)
         return False
 
-    def call_store(self, action: Callable[[], T], *, is_write: bool) -> Task[T]:
+    def call_store[T](self, action: Callable[[], T], *, is_write: bool) -> Task[T]:
         """Retry a request until it succeeds."""
         scheduler = self.scheduler
         yield 0.3 * scheduler.rng.random()
@@ -89,7 +88,7 @@ class Host(Process):
     def _land_later(self, action: Callable[[], Any]) -> None:
         self.scheduler.outside.after(6 * HEARTBEAT_S * self.scheduler.rng.random(), action)
 
-    def run_requests(self, store: Store, requests: Requests[T]) -> Task[T]:
+    def run_requests[T](self, store: Store, requests: Requests[T]) -> Task[T]:
         """Serve one of the generators of the election log."""
         result = None
         while True:

@@ -11,10 +11,9 @@ import itertools
 import random
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
-Task = Generator[float | tuple[Callable[[], object], float], Any, T]
+type Task[T] = Generator[float | tuple[Callable[[], object], float], Any, T]
 
 HEARTBEAT_S = 12.0
 """The heartbeat timeout. Every other duration of the simulation is related to it."""

@@ -71,7 +71,7 @@ def last_step(run: Path) -> int:
     """The last step of the run, 0 before the first."""
     try:
         return int(RunLog(run).step_numbers[-1])
-    except (RunLogError, IndexError):
+    except RunLogError, IndexError:
         return 0
 
 

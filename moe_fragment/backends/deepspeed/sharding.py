@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -217,7 +217,8 @@ def _stage_groups(ranks: int, stages: int) -> list[tuple[dist.ProcessGroup, dist
     """Create two process groups per pipeline stage: one for device tensors and one (gloo) for host tensors."""
     width = ranks // stages
     members = [list(range(stage * width, (stage + 1) * width)) for stage in range(stages)]
-    return [(dist.new_group(group), dist.new_group(group, backend="gloo")) for group in members]
+    groups = [(dist.new_group(group), dist.new_group(group, backend="gloo")) for group in members]
+    return cast("list[tuple[dist.ProcessGroup, dist.ProcessGroup]]", groups)
 
 
 class _Zero3Partitioner:

@@ -12,7 +12,6 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from moe_fragment.coordination.encryption import ObjectCipher
 from moe_fragment.coordination.object_store.filesystem import SharedDirectory
@@ -32,7 +31,6 @@ _REFUSALS = (StoreError, PermissionError, NotADirectoryError, FileNotFoundError)
 REFUSAL_TIMEOUT_S = 600.0
 _REPORT_S = 30.0
 """The interval between progress messages while a request waits for `outage_timeout_s`."""
-T = TypeVar("T")
 
 
 class ClosedError(ConnectionError):
@@ -156,7 +154,7 @@ class StoreClient:
         """Stop retrying. Requests that are waiting for a retry raise `ClosedError`."""
         self._closed.set()
 
-    def _retry(self, request: Callable[[], T], *, is_deletion: bool = False) -> T:
+    def _retry[T](self, request: Callable[[], T], *, is_deletion: bool = False) -> T:
         """Return the result of `request`. A failed deletion delays no message, so it does not pause the clock."""
         try:
             return self._retry_until_done(request, is_deletion)
@@ -164,7 +162,7 @@ class StoreClient:
             with self._lock:
                 self._clock.record_end(request)
 
-    def _retry_until_done(self, request: Callable[[], T], is_deletion: bool) -> T:
+    def _retry_until_done[T](self, request: Callable[[], T], is_deletion: bool) -> T:
         wait_s = _FIRST_WAIT_S
         refused_at_s: float | None = None
         first_began_s = time.monotonic()

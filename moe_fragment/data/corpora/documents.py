@@ -56,7 +56,7 @@ class Unit(NamedTuple):
     """About how far the stored file has been read. It does not depend on where reading began."""
 
 
-Units = Generator[Unit, None, None]
+Units = Generator[Unit]
 
 
 class DocumentFile(ABC):

@@ -67,7 +67,7 @@ class LaneReader:
         self._number = number
         self._pieces = pieces
         self._lock = threading.Lock()
-        self._blocks: Generator[_Block, None, None] | None = None
+        self._blocks: Generator[_Block] | None = None
         self._documents: deque[Document] = deque()
         self._epoch = 0
         self._arrays: deque[Tokens] = deque()
@@ -131,7 +131,7 @@ class LaneReader:
         """Read the whole lane, and return its number of tokens."""
         return sum(map(len, self.token_arrays()))
 
-    def token_arrays(self) -> Generator[Tokens, None, None]:
+    def token_arrays(self) -> Generator[Tokens]:
         """Yield the tokens of the first epoch, without keeping them."""
         with closing(self._read_blocks(Cursor())) as blocks:
             for block in blocks:
@@ -210,7 +210,7 @@ class LaneReader:
         if self._read_bytes is not None:
             self._bytes_before[cursor] = self._read_bytes
 
-    def _read_blocks(self, cursor: Cursor) -> Generator[_Block, None, None]:
+    def _read_blocks(self, cursor: Cursor) -> Generator[_Block]:
         settings = self._settings
         order = permutation(len(self._pieces), settings.seed, self._number, cursor.epoch)
         pieces = [self._pieces[index] for index in order]

@@ -54,7 +54,9 @@ def prepare_corpus(corpus: Corpus, workers: int, out: dict[str, Path]) -> int:
             finally:
                 is_cancelled.set()
         if out:
-            held_out = _write_shard(out["eval_files"], manifest, 0, [np.array(corpus.survey.held_out)])
+            held_out = _write_shard(
+                out["eval_files"], manifest, 0, [np.array(corpus.survey.held_out, dtype=np.int32)]
+            )
             _write_manifest(out["eval_files"], manifest, [held_out])
             _write_manifest(out["files"], manifest, shards)
     except OSError as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TypeVar
 
 from moe_fragment.data.corpora.detection import ReadingOptions, open_documents
 from moe_fragment.data.corpora.documents import DocumentFile, SupervisedRowsError, Units
@@ -16,9 +15,6 @@ from moe_fragment.data.plain_text import NotText
 from moe_fragment.data.text_source import without_credentials
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import HUB_PREFIX, DataConfig
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 _REMOTE_THREADS = 16
 
@@ -98,7 +94,7 @@ class SourceFiles:
         with self._reading(file):
             yield from open_documents(file, self.options).units(start, stop, position)
 
-    def map(self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    def map[T, R](self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Call `function` for all items, side by side if it has to wait for a server."""
         if not self.is_remote:
             return [*map(function, items)]

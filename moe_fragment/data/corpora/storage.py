@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import IO, Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple
 
 from fsspec.core import url_to_fs
 
@@ -23,8 +23,6 @@ from moe_fragment.coordination.object_store.errors import is_outage
 from moe_fragment.coordination.object_store.s3_files import register_s3
 from moe_fragment.data.retries import Backoff, is_permanent, reload_credentials
 from moe_fragment.data.text_source import error_reason, without_credentials
-
-T = TypeVar("T")
 
 _LOCAL_BUFFER_BYTES = 1 << 16
 _REMOTE_BUFFER_BYTES = 1 << 19
@@ -195,7 +193,7 @@ def _server(url: str) -> str:
     return "/".join(url.split("/")[:3])
 
 
-def _retry(operation: Callable[[], T], url: str, verb: str, *, is_listing: bool = False) -> T:
+def _retry[T](operation: Callable[[], T], url: str, verb: str, *, is_listing: bool = False) -> T:
     backoff = Backoff(_abandoned.get())
     is_reloaded = False
     while True:

@@ -145,7 +145,7 @@ class SequentialFile(DocumentFile):
         if documents:
             yield Unit(documents, count, self.file.size_bytes)
 
-    def _texts(self) -> Generator[tuple[str, float], None, None]:
+    def _texts(self) -> Generator[tuple[str, float]]:
         """Yield each text with the offset of its end in the stored file, which is interpolated within a batch."""
         opened: list[IO[bytes]] = []
 

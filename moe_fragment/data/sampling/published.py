@@ -27,7 +27,7 @@ def find_layout_problems(pattern: str, sample: RowSample) -> Iterator[tuple[str,
     try:
         files = list_files(pattern)
         training = set(select_files(files).train)
-    except (SelectionError, StorageError):
+    except SelectionError, StorageError:
         return
     others = [file.url for file in files if file.size_bytes and file not in training]
     prefixes = tuple(others)

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from moe_fragment.data.spacing import spread
-
-T = TypeVar("T")
 
 
 class RowSample(NamedTuple):
@@ -26,7 +24,7 @@ class Excerpt(NamedTuple):
     scale: float
 
 
-def mix(groups: Sequence[Sequence[T]], weights: Sequence[float], limit: int) -> list[T]:
+def mix[T](groups: Sequence[Sequence[T]], weights: Sequence[float], limit: int) -> list[T]:
     """Return up to `limit` items, taken from the groups in proportion to `weights`. A small group repeats its items."""
     weighted = [(group, weight) for group, weight in zip(groups, weights, strict=True) if group and weight]
     count = min(limit, sum(len(group) for group, _ in weighted))

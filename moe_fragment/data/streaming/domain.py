@@ -131,7 +131,7 @@ class StreamedDomain:
         for reader in self._readers.values():
             reader.close()
 
-    def _all_rows(self) -> Generator[tuple[int, int, str], None, None]:
+    def _all_rows(self) -> Generator[tuple[int, int, str]]:
         for file in range(len(self.files.urls)):
             for row, text in enumerate(self.files.texts(file, 0)):
                 yield file, row, text
@@ -185,7 +185,7 @@ class StreamedDomain:
         rows = tokens[: len(tokens) // self._width * self._width].reshape(-1, self._width)
         return rows[permutation(len(rows), self._config.seed, self._name, cluster, "block", sequence)]
 
-    def _documents(self, cluster: str, cursor: Cursor) -> Generator[tuple[Cursor, list[str]], None, None]:
+    def _documents(self, cluster: str, cursor: Cursor) -> Generator[tuple[Cursor, list[str]]]:
         """Yield the cluster's documents from `cursor` to the end of the epoch, in batches, each with its start."""
         files = range(self._first_file, len(self.files.urls))
         offset, stride = self._users.index(cluster), len(self._users)

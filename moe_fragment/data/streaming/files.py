@@ -165,7 +165,7 @@ class DatasetFiles:
             and not any(without_credentials(url).endswith(".lz4") for url in self.urls)
         )
 
-    def texts(self, file: int, row: int) -> Generator[str, None, None]:
+    def texts(self, file: int, row: int) -> Generator[str]:
         """Yield the text of each row of file number `file`, beginning at `row`. A null gives an empty string.
 
         After a transient error, the file is reopened at the first row that has not been yielded.

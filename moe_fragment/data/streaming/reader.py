@@ -14,7 +14,7 @@ from moe_fragment.data.streaming.index import Cursor, SeekIndex
 log = logging.getLogger(__name__)
 
 Tokens = npt.NDArray[np.int32]
-Blocks = Generator[tuple[Tokens, Cursor], None, None]
+Blocks = Generator[tuple[Tokens, Cursor]]
 """Yields consecutive arrays of sequences without end, each with the cursor that follows it."""
 _CLOSE_S = 5.0
 

@@ -198,7 +198,7 @@ def _torch_build() -> Mapping[str, str]:
             if spec
             else None
         )
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         tree = None
     constants = {}
     for line in tree.body if tree else ():

@@ -79,7 +79,7 @@ def coordinator(context: CheckContext) -> Iterator[Finding]:
         else:
             yield _port_in_use(context.coordinator, ip, port)
         return
-    except (OSError, ValueError):  # closed connection, timeout or malformed reply
+    except OSError, ValueError:  # closed connection, timeout or malformed reply
         yield _port_in_use(context.coordinator, ip, port)
         return
     if answer.ahead_s is None:

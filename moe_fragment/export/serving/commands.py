@@ -181,7 +181,7 @@ def _stop_tokens(settings: dict[str, Any]) -> list[int]:
 def _read_json(path: Path | None) -> dict[str, Any]:
     try:
         return dict(json.loads(path.read_bytes())) if path else {}
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
 
 

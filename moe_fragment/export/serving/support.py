@@ -41,7 +41,7 @@ def tokenizer_traits(directory: Path) -> TokenizerTraits:
     try:
         entries = json.loads((directory / "tokenizer.json").read_bytes()).get("added_tokens", ())
         added_tokens = {entry["content"] for entry in entries}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         added_tokens = None
     return TokenizerTraits(is_own=is_own_tokenizer(directory), added_tokens=added_tokens)
 

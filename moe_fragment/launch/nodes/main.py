@@ -95,13 +95,13 @@ def _sharing_exit_code(directory: Path, nodes: int) -> Iterator[None]:
     try:
         yield
         code = 0
-    except (ClusterLeftError, KeyboardInterrupt):
+    except ClusterLeftError, KeyboardInterrupt:
         code = LEFT
         raise
     except ClusterReplacedError:
         code = REPLACED
         raise
-    except (ValueError, OSError):
+    except ValueError, OSError:
         code = BAD_INPUT
         raise
     finally:

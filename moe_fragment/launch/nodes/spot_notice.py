@@ -31,7 +31,7 @@ def metadata_endpoint() -> str | None:
     """
     try:
         is_on_aws = json.loads(os.environ["SKYPILOT_CLUSTER_INFO"])["cloud"] == "AWS"
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     if not is_on_aws or os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
         return None
@@ -52,7 +52,7 @@ def has_notice(endpoint: str) -> bool:
     except urllib.error.HTTPError as error:
         error.close()  # it holds the response
         return False
-    except (OSError, ValueError, TypeError, http.client.HTTPException):
+    except OSError, ValueError, TypeError, http.client.HTTPException:
         return False
 
 

@@ -14,7 +14,6 @@ import os
 import secrets
 import time
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
@@ -60,15 +59,12 @@ class WorkerStatus(NodeState):
     is_preempted: bool = False
 
 
-State = TypeVar("State", bound=NodeState)
-
-
 def node_directory(directory: Path, rank: int) -> Path:
     """Return the directory with a node's state and log, given the cluster's run directory."""
     return directory / "nodes" / str(rank)
 
 
-class StateFile(Generic[State]):
+class StateFile[State: NodeState]:
     """The state file of node `rank`, in the cluster's run `directory`."""
 
     def __init__(self, directory: Path, rank: int, kind: type[State]) -> None:

@@ -58,7 +58,7 @@ class Chunk:
             chunk = Chunk(**json.loads(line))
             path = PurePosixPath(chunk.file)
             valid = 0 <= chunk.size <= _CHUNK_BYTES and chunk.at >= 0 and "\0" not in chunk.file
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             raise FileSyncError(
                 f"expected a file chunk header (JSON) from the remote host, got {line[:80]!r}"
             ) from None
@@ -110,7 +110,7 @@ def has_token(directory: Path, token: str) -> bool:
     """
     try:
         return (directory / _TOKEN).read_text(encoding="utf-8") == token
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
 
 

@@ -116,7 +116,7 @@ def _is_converted(family: Any, field: str) -> bool:
     """
     try:
         source = inspect.getsource(family)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return False
     return re.search(rf'kwargs\.(get|pop|setdefault)\(\s*"{re.escape(field)}"', source) is not None
 

@@ -239,7 +239,7 @@ class Pretrained:
     def _loading(self) -> Iterator[None]:
         try:
             yield
-        except (ConfigError, HeadersUnavailableError):
+        except ConfigError, HeadersUnavailableError:
             raise
         except TensorMismatchError as error:
             raise self._error(str(error)) from None

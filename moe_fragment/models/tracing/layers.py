@@ -84,7 +84,7 @@ def trace_model(
         routed = [(layer, dispatches[layer.index]) for layer in experts if layer.index in dispatches]
         expert_traces = [_trace_experts(layer.module, dispatch, dtype) for layer, dispatch in routed]
     trace = ModelTrace(
-        layer_types=tuple(map(_fit, groups, short, long, selective)),
+        layer_types=tuple(map(_fit, groups, short, long, selective, strict=True)),
         experts=max(expert_traces, default=None),
         itemsize=dtype.itemsize,
         is_eager=is_eager,

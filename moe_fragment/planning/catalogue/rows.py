@@ -5,13 +5,11 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import Field, ValidationError
 
 from moe_fragment.schema import ConfigError, Section, explain, load_yaml
 
-Row = TypeVar("Row", bound=Section)
 _HERE = Path(__file__).parent
 
 
@@ -26,7 +24,7 @@ class Entry(Section):
     note: str = ""
 
 
-def read_rows(row: type[Row], section: str, own: str | Path | None) -> dict[str, Row]:
+def read_rows[Row: Section](row: type[Row], section: str, own: str | Path | None) -> dict[str, Row]:
     """Load one section of the planner's catalogue, such as `accelerators`, as `row` objects keyed by name.
 
     The built-in entries come from `<section>.yaml`. `own` is an optional user file that adds or replaces entries.
@@ -39,11 +37,11 @@ def read_rows(row: type[Row], section: str, own: str | Path | None) -> dict[str,
 
 
 @functools.cache
-def _shipped(row: type[Row], section: str) -> dict[str, Row]:
+def _shipped[Row: Section](row: type[Row], section: str) -> dict[str, Row]:
     return _read(_HERE / f"{section}.yaml", row, section)
 
 
-def _read(path: Path, row: type[Row], section: str) -> dict[str, Row]:
+def _read[Row: Section](path: Path, row: type[Row], section: str) -> dict[str, Row]:
     data = load_yaml(path)
     if list(data) != [section]:
         raise ConfigError(

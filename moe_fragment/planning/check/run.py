@@ -99,7 +99,7 @@ def _predict(case: Case, where: str) -> dict[str, float]:
             value = formulas[name]()
         except FieldError as error:
             raise ConfigError(f"{where}: inputs.{error}") from None
-        except (OverflowError, ZeroDivisionError):
+        except OverflowError, ZeroDivisionError:
             value = math.inf
         if not math.isfinite(value):
             raise ConfigError(f"{where}: inputs: the numbers are too large or too small to compute {name}")

@@ -7,7 +7,6 @@ experts and the activations of split layers. This module counts the split weight
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TypeVar
 
 from moe_fragment.planning.cost_model import activations
 from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES, ModelState, zero_state
@@ -20,10 +19,10 @@ from moe_fragment.planning.cost_model.parameters import (
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape
 
-Counts = TypeVar("Counts", Parameters, TrainableParameters)
 
-
-def without_split(counts: Counts, shape: ModelShape, size: int) -> Counts:
+def without_split[Counts: (Parameters, TrainableParameters)](
+    counts: Counts, shape: ModelShape, size: int
+) -> Counts:
     """Remove from the per-layer counts the projections that tensor-parallel groups of `size` ranks split.
 
     In a partly frozen layer, the trainable parameters are assumed to be spread evenly.
@@ -39,7 +38,9 @@ def without_split(counts: Counts, shape: ModelShape, size: int) -> Counts:
     )
 
 
-def _split_parameters(counts: Counts, shape: ModelShape, size: int) -> float:
+def _split_parameters[Counts: (Parameters, TrainableParameters)](
+    counts: Counts, shape: ModelShape, size: int
+) -> float:
     rest, sparse_layers = without_split(counts, shape, size), shape.num_layers - shape.dense_layers
     dense = shape.dense_layers * (counts.one_dense_layer - rest.one_dense_layer)
     return dense + sparse_layers * (counts.one_sparse_layer - rest.one_sparse_layer)

@@ -164,7 +164,7 @@ class Partitioner:
                 return None
             for index in full:
                 limit_C[index] = self._capacity(candidate, index)
-            if sum(limit_C) < self._count or any(map(int.__lt__, limit_C, self._stages_C)):
+            if sum(limit_C) < self._count or any(map(int.__lt__, limit_C, self._stages_C, strict=True)):
                 return None
             candidate = replace(candidate, layers=self._partition(limit_C))
         return candidate

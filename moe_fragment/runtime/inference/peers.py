@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
-
-T = TypeVar("T")
 
 
 class Pass(NamedTuple):
@@ -85,7 +83,9 @@ class PeersBetweenSteps(Peers):
                 return self._commit(compute, ())[0]
         return torch.zeros_like(hidden_TD)
 
-    def _commit(self, work: Callable[[], T], values: Sequence[float]) -> tuple[T, Iterable[Sequence[float]]]:
+    def _commit[T](
+        self, work: Callable[[], T], values: Sequence[float]
+    ) -> tuple[T, Iterable[Sequence[float]]]:
         """Repeat `work` until it succeeds on all clusters. Return its result and every cluster's `values`."""
         fabric = self._fabric
         between_steps = self._between_steps

@@ -209,7 +209,7 @@ class LogWriter:
             self._progress.show(
                 step,
                 loss=report.loss,
-                tokens_per_s=sum(map(_fleet_input_tokens, reports, period))
+                tokens_per_s=sum(map(_fleet_input_tokens, reports, period, strict=True))
                 / sum(item.step_s for item in reports),
                 remote_fraction=remote_fraction(period),
                 wan_bytes=sum(self._sent_bytes) / len(self._sent_bytes),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -41,8 +41,6 @@ from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.state import Contains, Reader, StoredPiece
-
-Sync = TypeVar("Sync", bound=ParameterSync)
 
 
 class LocalStepsStrategy(SyncStrategy):
@@ -149,7 +147,7 @@ class DiLoCoStrategy(LocalStepsStrategy):
     def _build_groups(self) -> list[ParameterSync]:
         return [self._build_group(ParameterSync, group) for group in self.layout.groups]
 
-    def _build_group(self, sync_class: type[Sync], group: ReplicaGroup) -> Sync:
+    def _build_group[Sync: ParameterSync](self, sync_class: type[Sync], group: ReplicaGroup) -> Sync:
         config = self._config
         shards = self.layout.shards
         rounds = Rounds(

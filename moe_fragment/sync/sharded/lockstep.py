@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -27,8 +27,7 @@ from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.sync.sharded.device import background_stream
 
-T = TypeVar("T")
-Task = Generator[Future[Any], None, T]
+type Task[T] = Generator[Future[Any], None, T]
 """A generator that returns a `T`. If a yielded future fails on any rank, `ExchangeError` is raised in it on all."""
 
 _MIN_PAUSE_S, _MAX_PAUSE_S = 0.001, 0.1
@@ -37,7 +36,7 @@ _CLOSE_TIMEOUT_S = 30.0
 _STOPPED = "the asynchronous sync has stopped"
 
 
-def completed(value: T) -> Future[T]:
+def completed[T](value: T) -> Future[T]:
     """Return a future that already has the result `value`."""
     future: Future[T] = Future()
     future.set_result(value)
@@ -84,7 +83,7 @@ class LockstepLoop:
         self._thread.start()
         atexit.register(self.close)  # the interpreter must not exit during a collective
 
-    def start(self, task: Task[T]) -> Future[T]:
+    def start[T](self, task: Task[T]) -> Future[T]:
         """Queue a task, and return a future for its result. All ranks must start the same tasks in the same order.
 
         The future fails with `ExchangeError` if the loop ends first.

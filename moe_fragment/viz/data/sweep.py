@@ -212,7 +212,7 @@ def read_table(path: Path, columns: tuple[str, ...]) -> pd.DataFrame:
         raise ViewError(
             f"{path}: cannot be read ({error.strerror}); check the path, or let the sweep finish first"
         ) from None
-    except (ValueError, pd.errors.ParserError):
+    except ValueError, pd.errors.ParserError:
         raise ViewError(f"{path}: not a valid CSV file") from None
     if missing := [name for name in columns if name not in result]:
         raise ViewError(

@@ -211,7 +211,9 @@ def _owner_caption(parts: Sequence[tuple[str, Floats, str]]) -> str:
     return f"Experts of {label} have the largest share: {float(tokens.sum()) / total:.0%}."
 
 
-def _by_owner(owners: Owners, clusters: Sequence[str], experts: int) -> list[tuple[str, str, Floats]]:
+def _by_owner(
+    owners: Owners, clusters: Sequence[str], experts: int
+) -> list[tuple[str, str, npt.NDArray[np.bool_]]]:
     """Group experts by the cluster that holds them, returning (label, colour, mask over experts) for each group.
 
     Experts that are replicated or whose cluster is unknown form one additional group.

@@ -6,10 +6,6 @@ import contextlib
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
-
-_Request = TypeVar("_Request")
-_Result = TypeVar("_Result")
 
 SETTLE_S = 0.15
 """Debounce delay in seconds before work starts, because dragging a slider submits many requests."""
@@ -19,7 +15,7 @@ class Superseded(Exception):
     """Raised inside the worker to abort a request that was superseded or cancelled."""
 
 
-class BackgroundWorker(Generic[_Request, _Result]):
+class BackgroundWorker[Request, Result]:
     """Processes the most recent request on a background thread, which exits when idle.
 
     Args:
@@ -31,16 +27,16 @@ class BackgroundWorker(Generic[_Request, _Result]):
 
     def __init__(
         self,
-        work: Callable[[_Request, Callable[[], None]], _Result],
-        on_result: Callable[[_Request, _Result], None],
+        work: Callable[[Request, Callable[[], None]], Result],
+        on_result: Callable[[Request, Result], None],
     ) -> None:
         self._work, self._on_result = work, on_result
         self._condition = threading.Condition()
-        self._request: _Request | None = None
+        self._request: Request | None = None
         self._generation = 0
         self._thread: threading.Thread | None = None
 
-    def submit(self, request: _Request) -> None:
+    def submit(self, request: Request) -> None:
         """Schedule `request` in place of any unfinished request. Do nothing if the two are equal."""
         with self._condition:
             if request == self._request:
@@ -75,7 +71,7 @@ class BackgroundWorker(Generic[_Request, _Result]):
                     self._thread = None
                 self._condition.notify_all()
 
-    def _next(self) -> tuple[int, _Request] | None:
+    def _next(self) -> tuple[int, Request] | None:
         """Wait until requests stop arriving, and return the latest as (generation, request).
 
         The generation is a counter that lets the worker detect a newer request or a cancellation. Returns None if no
@@ -89,7 +85,7 @@ class BackgroundWorker(Generic[_Request, _Result]):
             self._thread = None  # cleared under the lock, so that the next submit starts a new thread
             return None
 
-    def _process(self, generation: int, request: _Request) -> None:
+    def _process(self, generation: int, request: Request) -> None:
         result = self._work(request, partial(self._check, generation))
         self._check(generation)
         self._on_result(request, result)

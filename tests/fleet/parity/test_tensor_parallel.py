@@ -218,7 +218,7 @@ def held_bytes(rank, recipe):
 def test_dry_run_counts_what_a_rank_holds(fleets, tmp_path):
     config = {"hidden_size": 128, "head_dim": 32, "num_hidden_layers": 6, "first_k_dense": 1}
     recipe = with_tensor_parallelism(runs.recipe_for(tmp_path, config=config))
-    weights, masters, activations = map(max, *fleets(2, 1).run(held_bytes, recipe)[0])
+    weights, masters, activations = map(max, *fleets(2, 1).run(held_bytes, recipe)[0], strict=True)
     job = job_from_recipe(runs.load(recipe))
     site = Site(name="ada", ranks=2, accelerator="cpu", flops=1.0, flops_source="")
     estimate = memory(job, site, candidate_of(runs.load(recipe), job).of(0), experts_held=3, cluster=0)

@@ -69,7 +69,8 @@ def single_process_losses(recipe):
             ends = [index + 1 for index, token in enumerate(sequence) if token == data.tokenizer.eos_token_id]
             bounds = [0, *(ends if recipe.data.packing else ()), len(sequence)]
             for part in filter(
-                lambda part: len(part) > 1, map(sequence.__getitem__, map(slice, bounds, bounds[1:]))
+                lambda part: len(part) > 1,
+                map(sequence.__getitem__, map(slice, bounds, bounds[1:], strict=False)),
             ):
                 assert PADDING not in part
                 result = micro_batch_losses(model, Batch.of(torch.tensor([part]), 0))

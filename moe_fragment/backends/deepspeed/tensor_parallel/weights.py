@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -44,9 +44,10 @@ class SplitWeights:
         offload: bool,
     ) -> None:
         self.parameters = {name: parameter for name, (parameter, _) in slices.items()}
-        replicas, _ = dist.new_subgroups_by_enumeration(
+        own_group, _ = dist.new_subgroups_by_enumeration(
             [[*range(first, dist.get_world_size(), parallel.size)] for first in range(parallel.size)]
         )
+        replicas = cast("dist.ProcessGroup", own_group)
         groups: dict[tuple[float, bool], Slices] = {}
         for name in sorted(slices):
             decay = weight_decay if self.parameters[name].ndim > 1 else 0.0

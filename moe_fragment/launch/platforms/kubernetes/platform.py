@@ -81,7 +81,7 @@ class Kubernetes(Platform):
             fitting = count_fitting_pods(pod, resource, nodes)
         except PlatformError:  # few users may list nodes
             return []
-        except (AttributeError, KeyError, TypeError, ValueError, ZeroDivisionError):
+        except AttributeError, KeyError, TypeError, ValueError, ZeroDivisionError:
             return []  # the user's own fields are unusual, and Kubernetes validates them
         if fitting >= self.settings.nodes:
             return []
