@@ -13,4 +13,4 @@ def default_to_fork() -> None:
     interpreter's shutdown.
     """
     context = multiprocessing.context._default_context  # `set_start_method` may be called only once
-    context._default_context = multiprocessing.get_context("fork")
+    context._default_context = multiprocessing.get_context("fork")  # type: ignore[attr-defined]
