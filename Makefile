@@ -2,8 +2,9 @@
 # Needs Python 3.14 or later with venv; everything else is installed into .venv.
 
 PYTHON ?= python3
-# The interpreter of the piece `lowest`.
+# The interpreters of the pieces `lowest` and `newest`.
 OLDEST_PYTHON ?= python3.14
+NEWEST_PYTHON ?= python3.15
 VENV ?= .venv
 TORCH ?= torch==2.16.0
 # The versions that the tests ran on; empty: the newest that pyproject.toml allows.
@@ -93,7 +94,7 @@ $(WHOLE): $(READY)
 
 $(REFERENCE): $(WHOLE)
 	$(FORGET_UNFINISHED)
-	$(PIP) 'lm-eval==0.4.13'
+	$(INSTALL) 'lm-eval==0.4.13'
 	touch $@
 
 seaweedfs: $(VENV)/bin/weed
@@ -135,9 +136,12 @@ $(VENV)/bin/llama-server: | $(READY)
 
 server-loaders: $(VENV)/.ready-server-loaders
 
+# SGLang has no wheel for Python 3.14. Its loaders use none of its compiled modules.
 $(VENV)/.ready-server-loaders: tests/export/serving/loaders/requirements.txt | $(WHOLE)
 	rm -rf $(VENV)/server-loaders
 	$(VENV)/bin/python -m pip install --quiet --no-compile --no-deps --target $(VENV)/server-loaders -r $<
+	$(VENV)/bin/python -m pip install --quiet --no-compile --no-deps --target $(VENV)/server-loaders \
+		--python-version 3.13 'sglang==1.0.1'
 	touch $@
 
 # The demo exits with make, even if make is killed, so that it cannot block the next run.
@@ -216,7 +220,7 @@ setup-lowest: $(READY)
 	$(UV_INSTALL) --python $(VENV)/lowest/bin/python --upgrade -c $(VENV)/lowest/constraints.txt -e '.[dev]'
 
 setup-newest: $(READY)
-	$(PYTHON) -m venv $(VENV)/newest
+	$(NEWEST_PYTHON) -m venv $(VENV)/newest
 	$(UV_INSTALL) --python $(VENV)/newest/bin/python --upgrade -e '.[dev]'
 
 check: $(WHOLE)
