@@ -150,7 +150,12 @@ def _flush_files(*, close: bool) -> None:
     # `isinstance` would read `__class__`, which makes lazy proxy objects import modules or warn.
     files = [file for file in gc.get_objects() if issubclass(type(file), io.IOBase)]
     layers: dict[type, int] = {io.TextIOWrapper: 0, io.BufferedWriter: 2, io.BufferedRandom: 2, io.FileIO: 3}
-    for file in sorted(files, key=lambda file: layers.get(type(file), 1)):
+
+    def layer(file: io.IOBase) -> int:
+        """Raw streams come last, because a `GzipFile` writes through one of its own until it is closed."""
+        return layers.get(type(file), 3 if isinstance(file, io.RawIOBase) else 1)
+
+    for file in sorted(files, key=layer):
         with contextlib.suppress(Exception):  # closed already, or the disk is full
             if file.writable():
                 file.flush()
