@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ctypes
+import io
 import json
 import os
+import pickle
 import shutil
 import subprocess
 import sys
@@ -59,11 +61,26 @@ def received(run: Path, tensors: dict[str, torch.Tensor]) -> Checkpoint:
     return Checkpoint(checkpoint_path(run, 1))
 
 
+def can_load_legacy_format() -> bool:
+    """Return whether torch still loads its format from before 1.6 with `weights_only`. Release 2.16 does not."""
+    file = io.BytesIO()
+    torch.save({}, file, _use_new_zipfile_serialization=False)
+    file.seek(0)
+    try:
+        torch.load(file, weights_only=True)
+    except pickle.UnpicklingError:
+        return False
+    return True
+
+
 def use_every_reader(home: Path) -> None:
     checkpoint = received(home, {"weight|a|0": torch.ones(1), "buffer|b|0": torch.ones(2)})
     assert checkpoint.tensors("weight")
     assert len([*serialize_checkpoint(checkpoint, ["a"], buffers=True)]) == 2
-    for name in ("model.safetensors", "zip.bin", "legacy.bin"):
+    names = ["model.safetensors", "zip.bin"]
+    if can_load_legacy_format():
+        names.append("legacy.bin")
+    for name in names:
         tensors = open_tensors([home / name])
         assert fingerprint(tensors)
         assert tensors["a"].read().all()
@@ -91,6 +108,14 @@ def test_no_reader_waits_for_storage_under_the_gil(tmp_path: Path) -> None:
         timeout=scale_timeout(120),
     )
     assert output.split() == ["control"]
+
+
+@pytest.mark.skipif(can_load_legacy_format(), reason="this release of torch loads the legacy format")
+def test_legacy_format_is_refused_with_its_cause(tmp_path: Path) -> None:
+    path = tmp_path / "pytorch_model.bin"
+    torch.save({"a": torch.ones(2)}, path, _use_new_zipfile_serialization=False)
+    with pytest.raises(ValueError, match=r"pytorch_model\.bin .* before 1\.6.* convert it to safetensors"):
+        open_tensors([path])
 
 
 def test_short_reads_match_the_library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ import hashlib
 import io
 import math
 import os
+import pickle
 import weakref
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
@@ -182,7 +183,15 @@ def _open_pytorch(path: Path) -> dict[str, FileTensor]:
     source = (
         path if is_zip else io.BytesIO(path.read_bytes())
     )  # torch holds the GIL to read its legacy format
-    state = torch.load(source, map_location="cpu", weights_only=True, mmap=is_zip)
+    try:
+        state = torch.load(source, map_location="cpu", weights_only=True, mmap=is_zip)
+    except pickle.UnpicklingError:
+        if is_zip:
+            raise
+        raise ValueError(
+            f"{path.name} is damaged, or has the format of PyTorch before 1.6, which this release of torch cannot load "
+            "safely; convert it to safetensors"
+        ) from None
     return {
         key: FileTensor(tuple(value.shape), value.dtype, partial(read, value)) for key, value in state.items()
     }
