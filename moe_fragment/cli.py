@@ -39,6 +39,7 @@ from moe_fragment.commands.rollback import rollback
 from moe_fragment.commands.script import ScriptCommand
 from moe_fragment.commands.status import status
 from moe_fragment.import_speedup import heavy_imports
+from moe_fragment.launch.start_method import default_to_fork
 
 app = typer.Typer(
     name="moe-fragment",
@@ -283,6 +284,7 @@ def _is_relevant(record: logging.LogRecord) -> bool:
 def main() -> None:
     """Run the CLI. Exit with code 2 for invalid input and with code 1 for a failed run."""
     logging.getLogger("DeepSpeed").addFilter(_is_relevant)
+    default_to_fork()
     try:
         app()
     except (ValueError, OSError) as error:

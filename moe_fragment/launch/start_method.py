@@ -1,4 +1,4 @@
-"""Select how `multiprocessing` starts the child processes of a rank."""
+"""Select how `multiprocessing` starts the child processes of a rank or a command."""
 
 from __future__ import annotations
 
