@@ -188,7 +188,7 @@ piece-extended: $(VENV)/.ready-platforms
 
 $(VENV)/.ready-platforms: $(WHOLE)
 	$(PYTHON) -m venv --clear $(VENV)/platforms
-	$(VENV)/platforms/bin/python -m pip install --quiet --no-compile 'skypilot==0.15.0' 'kubernetes-validate==1.37.0'
+	$(VENV)/platforms/bin/python -m pip install --quiet --no-compile 'skypilot[server]==0.15.0' 'kubernetes-validate==1.37.0'
 	touch $@
 
 # Triton kernels run in its interpreter, and are compiled without a GPU. torch's CPU build comes without Triton.

@@ -9,7 +9,7 @@ Usage: `python -m tests.fleet.accelerator.fla_interpreter FAMILY...`
 import sys
 from unittest import mock
 
-from triton.runtime import Autotuner
+from triton.runtime import Autotuner, interpreter
 
 from moe_fragment.models.attention.recurrent import fla
 from tests.models.attention.recurrent.hybrids import (
@@ -33,7 +33,24 @@ class LoopIndex(int):
         return int(self)
 
 
+class BooleanMasks:
+    """The interpreter's loads and stores need boolean masks, but it gives `mask & (scalar < bound)` an integer type."""
+
+    def __init__(self, native):
+        self._native = native
+
+    def __getattr__(self, name):
+        return getattr(self._native, name)
+
+    def load(self, pointers, mask, *arguments):
+        return self._native.load(pointers, mask.astype(bool), *arguments)
+
+    def store(self, pointers, values, mask):
+        return self._native.store(pointers, values, mask.astype(bool))
+
+
 def prepare_interpreter() -> None:
+    interpreter._interpreter = BooleanMasks(interpreter._interpreter)
     fla.load_kernels()
     for tuner_class in (Autotuner, *Autotuner.__subclasses__()):
         tuner_class.run = run_first_configuration
