@@ -10,7 +10,7 @@ from moe_fragment.planning.fleet import Site
 PROCESS_BYTES = 1.1e9
 """Resident memory of a rank without its tensors: Python, torch, transformers and DeepSpeed.
 
-Measured on a CPU with torch's CUDA build. Its CPU build needs 0.5 GB less.
+Measured on a CPU with the CUDA build of torch 2.16.
 """
 USABLE_SHARE = 0.9
 """Fraction of accelerator memory available for tensors. The rest covers the context, libraries and fragmentation."""
