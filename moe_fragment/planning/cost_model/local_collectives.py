@@ -1,6 +1,6 @@
 """Time of intra-cluster communication for ZeRO and for pipeline, tensor and expert parallelism.
 
-The model follows DeepSpeed 0.19 on a two-tier network (within and between nodes). It has not been checked on a GPU
+The model follows DeepSpeed on a two-tier network (within and between nodes). It has not been checked on a GPU
 cluster. Stragglers, partly used nodes and contention between stages on one node are not modelled.
 """
 

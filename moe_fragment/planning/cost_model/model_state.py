@@ -1,4 +1,4 @@
-"""Memory of weights, gradients and optimizer state under DeepSpeed 0.19 with `grad_accum_dtype: fp32`.
+"""Memory of weights, gradients and optimizer state under DeepSpeed with `grad_accum_dtype: fp32`.
 
 Bytes per trainable parameter, for d data-parallel ranks and b bytes per weight:
 
