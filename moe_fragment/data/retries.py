@@ -10,6 +10,7 @@ from http import HTTPStatus
 import fsspec
 from datasets import config as datasets_config
 from datasets.utils.file_utils import is_local_path
+from packaging.version import Version
 
 from moe_fragment.coordination.object_store.errors import http_status
 
@@ -35,6 +36,12 @@ def is_permanent(error: Exception, url: str, *, is_reloaded: bool) -> bool:
     # Decompressors raise OSError too, but a failure of a mounted file system has an errno.
     is_damaged = is_local_path(url) and getattr(error, "errno", None) is None
     return is_damaged or isinstance(error, _PERMANENT_ERRORS)
+
+
+def single_attempt_options(url: str) -> dict[str, int]:
+    """Return the storage options that disable fsspec's own retries of `url`, which cannot be interrupted."""
+    has_retries = url.startswith(("http://", "https://")) and Version(fsspec.__version__) >= Version("2027.1")
+    return {"retries": 0} if has_retries else {}
 
 
 def reload_credentials(url: str) -> None:

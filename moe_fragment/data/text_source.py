@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import json
+import logging
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -207,6 +208,19 @@ def without_credentials(text: str) -> str:
     """Remove the user, password and signed query from every URL in `text`."""
     text = re.sub(r"(?<=://)[^/\s]*@", "", text)
     return re.sub(r"(://[^\s?]*)\?[\w.-]+=[^\s'\"]*", r"\1", text)
+
+
+def _redact_credentials(record: logging.LogRecord) -> bool:
+    """Remove credentials from a log record. The `repr` of a failed HTTP request includes its headers."""
+    if isinstance(record.args, tuple):
+        record.args = tuple(error_reason(arg) if isinstance(arg, Exception) else arg for arg in record.args)
+    record.msg = without_credentials(record.getMessage())
+    record.args = ()
+    return True
+
+
+# fsspec logs the full URL of every request that it retries.
+logging.getLogger("fsspec.http").addFilter(_redact_credentials)
 
 
 def directory_files(path: str, name: str | None, options: dict[str, Any]) -> dict[str, list[Path]] | None:

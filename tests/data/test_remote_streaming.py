@@ -1,11 +1,15 @@
 """Streaming from S3 and HTTP servers that fail, deny access or want renewed credentials."""
 
+import base64
+import threading
+
 import boto3
 import pytest
 from werkzeug import Response
 
 from moe_fragment.coordination.object_store.s3_files import S3Files
 from moe_fragment.data import retries
+from moe_fragment.data.corpora import storage
 from moe_fragment.data.streaming import files
 from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.processes import free_port
@@ -29,9 +33,14 @@ def all_texts(dataset):
     return [text for file in range(len(dataset.urls)) for text in dataset.texts(file, 0)]
 
 
+def client_log(caplog):
+    return "\n".join(record.message for record in caplog.records if record.name != "werkzeug")
+
+
 @pytest.fixture(autouse=True)
 def no_delays(monkeypatch):
     monkeypatch.setattr(retries, "_FIRST_DELAY_S", 0.0)
+    monkeypatch.setattr("fsspec.implementations.http._RETRY_MAX_WAIT", 0.0, raising=False)
 
 
 @pytest.fixture
@@ -109,19 +118,57 @@ def test_renewed_keys_are_reloaded(server, tmp_path, monkeypatch, caplog, ending
 @FORMATS
 @pytest.mark.parametrize("query", ["", "?signature=secret"])
 def test_http_urls_are_read_after_an_outage(tmp_path, caplog, ending, query):
-    """Only the second file fails, and must not be skipped."""
+    """Only the second file fails, and must not be skipped. The outage outlasts fsspec's own retries."""
     texts = write_documents(tmp_path, 2, 60, ending)
 
+    def warnings():
+        return [record.message for record in caplog.records if record.name == retries.__name__]
+
     def status_for(request):
-        return 503 if "001" in request.path and "; retrying in" not in caplog.text else None
+        return 503 if "001" in request.path and not warnings() else None
 
     with serve_folder(tmp_path, status_for) as url:
         dataset = open_files([f"{url}/train-00{file}.{ending}{query}" for file in range(2)], tmp_path)
         assert all_texts(dataset) == texts
     assert dataset.fingerprint == open_files(f"{tmp_path}/*.{ending}", tmp_path).fingerprint
-    (warning,) = [record.message for record in caplog.records if record.name == retries.__name__]
+    (warning,) = warnings()
     assert "503" in warning
-    assert "secret" not in warning
+    assert "secret" not in client_log(caplog)
+
+
+@FORMATS
+def test_retried_http_read_logs_no_credentials(tmp_path, caplog, ending):
+    texts = write_documents(tmp_path, 1, 60, ending)
+    statuses = []
+    with serve_folder(tmp_path, lambda _: statuses.pop() if statuses else None) as url:
+        url = url.replace("://", "://user:secret@")
+        dataset = open_files(f"{url}/train-000.{ending}?signature=secret", tmp_path)
+        statuses += [503] * 3
+        assert all_texts(dataset) == texts
+    assert "retrying" in client_log(caplog)
+    assert "secret" not in client_log(caplog)
+    assert base64.b64encode(b"user:secret").decode() not in client_log(caplog)
+
+
+def test_abandoned_corpus_read_sends_one_request(tmp_path):
+    """Retries inside fsspec would delay a prefetch, and the shutdown of a reader."""
+    (tmp_path / "a.txt").write_text("text")
+    abandoned = threading.Event()
+    failed = []
+
+    def status_for(request):
+        if not abandoned.is_set():
+            return None
+        failed.append(request.path)
+        return 503
+
+    with serve_folder(tmp_path, status_for) as url, storage.retrying_until(abandoned):
+        (file,) = storage.list_files(f"{url}/a.txt")
+        assert storage.read_range(file, 1, 3) == b"ex"
+        abandoned.set()
+        with pytest.raises(storage.StorageError, match="503"):
+            storage.read_range(file, 1, 3)
+    assert failed == ["/a.txt"]
 
 
 @pytest.mark.parametrize("status", [403, 404])

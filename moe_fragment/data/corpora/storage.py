@@ -21,7 +21,7 @@ from fsspec.core import url_to_fs
 from moe_fragment.coordination.object_store.drivers import missing_driver_message
 from moe_fragment.coordination.object_store.errors import is_outage
 from moe_fragment.coordination.object_store.s3_files import register_s3
-from moe_fragment.data.retries import Backoff, is_permanent, reload_credentials
+from moe_fragment.data.retries import Backoff, is_permanent, reload_credentials, single_attempt_options
 from moe_fragment.data.text_source import error_reason, without_credentials
 
 _LOCAL_BUFFER_BYTES = 1 << 16
@@ -182,7 +182,7 @@ def _file_system(url: str) -> tuple[Any, str]:
     """Return the file system of a URL, and the path in it. `read_range` then uses this file system too."""
     register_s3()
     try:
-        files, path = url_to_fs(url)
+        files, path = url_to_fs(url, **single_attempt_options(url))
     except ImportError as error:
         raise ImportError(missing_driver_message(url, error)) from None
     _file_systems[_server(url)] = files
