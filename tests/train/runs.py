@@ -172,6 +172,9 @@ def run_on(rank: Rank, recipe: dict[str, Any]) -> Iterator[Any]:
                 yield run
             finally:
                 run.fleet.backend.destroy()
+                if run.recipe.sync.is_asynchronous:
+                    # The fabric stays open, so an unfinished run's server would read the next case's messages.
+                    rank.fabric.request_rendezvous()
 
 
 def train(rank: Rank, recipe: dict[str, Any]) -> int:
