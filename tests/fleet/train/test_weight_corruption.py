@@ -17,7 +17,7 @@ EXPERTS = "model.layers.1.mlp.experts.down_proj"
 WEIGHTS = ["master weights 0", "model.embed_tokens.weight", EXPERTS, f"{EXPERTS}_lora_A"]
 QUANTIZED = {**LORA, "expert_quantization": "int4"}
 LAYOUTS = {
-    "zero3": {"zero": "zero3-fp32"},
+    "zero3": {"zero": "zero3-bf16"},
     "expert-parallel": {"zero": "zero1-bf16", "sections": {"experts": {"expert_parallel": True}}},
     "quantized-replicas-diloco": {
         "model": QUANTIZED,
@@ -48,9 +48,9 @@ def train_with_flips(rank, recipe):
     return logged
 
 
-def check_flips_are_logged(fleet, recipe):
+def check_flips_are_logged(fleet, recipe, names=WEIGHTS):
     faulty, healthy = fleet.run(train_with_flips, recipe)
-    expected = [[{"rank": 1, "weights": name, "bit": bit}] for bit, name in enumerate(WEIGHTS, 1)]
+    expected = [[{"rank": 1, "weights": name, "bit": bit}] for bit, name in enumerate(names, 1)]
     assert faulty[0] == [[], *expected, []]
     assert not any(healthy[0])
 
@@ -59,3 +59,9 @@ def check_flips_are_logged(fleet, recipe):
 def test_flipped_bits_are_logged(fleets, tmp_path, layout):
     recipe = finetune_recipe(tmp_path, save_base(tmp_path / "base"), steps=7, **LAYOUTS[layout])
     check_flips_are_logged(fleets(2, 1), recipe)
+
+
+def test_flipped_bit_in_shared_memory_is_logged_once(fleets, tmp_path):
+    """In fp32, ZeRO-3 keeps no separate master weights, so a trained parameter is reported as part of them."""
+    recipe = finetune_recipe(tmp_path, save_base(tmp_path / "base"), steps=7, zero="zero3-fp32")
+    check_flips_are_logged(fleets(2, 1), recipe, [*WEIGHTS[:-1], "master weights 1"])
