@@ -16,7 +16,7 @@ import sys
 import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from moe_fragment.import_speedup import heavy_imports
 from tests import simulated_accelerator
@@ -119,8 +119,22 @@ def _open_pidfd(pid: int) -> int:
     return descriptor
 
 
-def _run_command(words: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Run a command in this process and then exit."""
+def _run_command(words: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
+    """Run a command in this process and then exit, even if its output streams are broken.
+
+    An exception that escaped would finalize the interpreter, which takes seconds with the preloaded libraries.
+    """
+    code = 1
+    try:
+        code = _run_main(words, environment)
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code)
+
+
+def _run_main(words: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Run a command's module or script as `__main__`, and return its exit code."""
     os.environ.clear()
     os.environ.update(environment)
     hub: Any = sys.modules["huggingface_hub.constants"]
@@ -148,9 +162,7 @@ def _run_command(words: Sequence[str], environment: Mapping[str, str]) -> None:
     except BaseException:
         traceback.print_exc()
         code = 1
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(code if isinstance(code, int) else int(code is not None))
+    return code if isinstance(code, int) else int(code is not None)
 
 
 class _Rank:
