@@ -58,7 +58,12 @@ def measure_machine(machine: Machine) -> Counter[tuple[str, str]]:
 @pytest.mark.skipif(bool(seaweedfs.MISSING), reason=seaweedfs.MISSING)
 def test_memory_and_stored_objects_do_not_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     samples: dict[tuple[str, str], list[tuple[int, int]]] = defaultdict(list)
-    saves = ["train.checkpoint_interval=null", "train.checkpoint_every=50"]
+    # The first evaluation falls between the two periods, and its checkpoint would be retained as the best one.
+    saves = [
+        "train.checkpoint_interval=null",
+        "train.checkpoint_every=50",
+        "train.keep_best_checkpoint=false",
+    ]
     with (
         seaweedfs.seaweedfs(monkeypatch.setenv),
         SpotFleet(tmp_path, f"s3://{BUCKET}", examples=ROWS, overrides=saves) as fleet,
