@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -85,8 +86,12 @@ class Client:
         """Post `body` as JSON, or send a GET request without it, and return the decoded response."""
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self._url + path, data, {"Content-Type": "application/json"})
-        with self._opener.open(request, timeout=scale_timeout(300)) as response:
-            return json.load(response)
+        try:
+            with self._opener.open(request, timeout=scale_timeout(300)) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            error.close()  # it holds the response
+            raise
 
 
 @contextmanager
