@@ -4,7 +4,7 @@ A cluster deletes only from its own locations, and may not see the others. It ke
 
 1. Its newest `keep` checkpoints, and what the newest `keep` restorable steps need of it.
 2. What it contributes to steps that other clusters may still be saving or uploading.
-3. Its last steps with each cluster that is now absent, to which a rollback would return.
+3. Its last steps with each cluster that is now absent, to which a resume or a rollback may return.
 4. Checkpoints off the current history, until the run has saved a later step on all clusters. Those that the last two
    rollbacks gave up stay regardless.
 5. Its newest healthy checkpoint, and what the newest healthy step needs of it, if the later ones have diverged.
@@ -122,8 +122,17 @@ def _kept_checkpoints(current: list[Piece], policy: Retention) -> Iterator[Piece
     for step in (policy.confirmed, *policy.pending, policy.identity.rollback_step or -1, *milestones):
         yield from [piece for piece in newest_first if piece.step <= step][:1]
     for name in in_place[0].absent if in_place else ():
-        # The absent cluster may have died before it had saved the last of these steps.
-        yield from [piece for piece in newest_first if name in piece.participants][:2]
+        yield from _last_steps_with(name, newest_first)
+
+
+def _last_steps_with(absent: str, newest_first: list[Piece]) -> Iterator[Piece]:
+    """Yield the checkpoints that a resume or a rollback may need once the cluster `absent` has returned."""
+    shared = [piece for piece in newest_first if absent in piece.participants]
+    # The absent cluster may have died before it had saved the last of these steps.
+    yield from shared[:2]
+    # A resume then takes the step before it. If this cluster missed that step, it supplies its earlier experts.
+    for last in shared[:1]:
+        yield from [piece for piece in newest_first if piece.step < last.step][:1]
 
 
 def _kept_as_best(

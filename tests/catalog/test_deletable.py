@@ -30,6 +30,20 @@ def test_returned_cluster_keeps_the_experts_of_the_newest_complete_step():
     assert kept(pieces, "bob") == [2, 8]
 
 
+def test_experts_stay_for_the_step_before_one_that_an_absent_cluster_may_not_have_saved():
+    """Ada and cyd trained steps 20 and 21 without bob, who has then resumed from ada's step 21 without cyd."""
+    three = ("ada", "bob", "cyd")
+    resumed = restarted(FIRST, 21)
+    pieces = [
+        piece("bob", 6, clusters=three),
+        piece("bob", 7, clusters=three),
+        piece("bob", 8, ["ada", "cyd"], clusters=three),
+        piece("bob", 21, ["bob"], clusters=three, identity=resumed),
+        piece("bob", 24, ["cyd"], clusters=three, identity=resumed),
+    ]
+    assert kept(pieces, "bob", resumed, known=["bob"], confirmed=21) == [7, 8, 21, 24]
+
+
 @pytest.mark.parametrize(
     ("rollback", "step", "expected"),
     [
