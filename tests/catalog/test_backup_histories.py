@@ -83,8 +83,21 @@ def test_histories_with_backups(seeds: range) -> None:
     assert counts["fall after unnoticed destruction"] <= len(seeds) // 100
 
 
-def test_unfinished_step_stays_abandoned_after_a_resume() -> None:
+def test_unfinished_step_stays_abandoned_after_a_resume(monkeypatch: pytest.MonkeyPatch) -> None:
     run_backup_history(425, Counter())
+    backup_faults.unfinished_step_is_chosen_again(monkeypatch)
+    with pytest.raises(AssertionError, match=r"^mixed: the abandoned, incomplete step"):
+        run_backup_history(425, Counter())
+
+
+def test_later_step_of_another_branch_wins_if_a_backup_completes_it() -> None:
+    counts: Counter[str] = Counter()
+    run_backup_history(8334, counts)
+    assert counts["later step of another branch wins"]
+
+
+def test_experts_are_kept_for_the_step_before_an_unconfirmed_resume() -> None:
+    run_backup_history(5369, Counter())
 
 
 @pytest.mark.parametrize(

@@ -48,6 +48,10 @@ def restore_takes_abandoned_backups(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def unfinished_step_is_chosen_again(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(states, "_has_saved_since", lambda *_: False)
+
+
 def cluster_resets_lost_experts(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(restore, "lost_clusters", lambda *_: [])
 

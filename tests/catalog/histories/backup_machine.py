@@ -162,11 +162,16 @@ class BackupMachine(Machine):
         self._all_storage.observe(self._everything(), is_destroyed=is_destroyed, head=self.fleet.trunk)
 
     def _check_newest_save_wins(self) -> None:
-        """Check that only a complete step of another branch outranks one that all clusters have just saved."""
+        """Check that a step of another branch outranks one that all clusters have just saved only if it is whole.
+
+        A backup of that same step may stand in for a participant's lost checkpoint.
+        """
         view = self._everything()
         chosen = self.world.truth(plan_restore(view.catalog).state.trunk).trunk
         if chosen is not self.fleet.trunk:
-            assert chosen in view.complete, f"mixed: the abandoned, incomplete step {chosen.step} is chosen"
+            stored = latest_saves(view.intact, chosen)
+            is_whole = all(stored.get(expert) == chosen.step for expert in chosen.trained_experts)
+            assert is_whole, f"mixed: the abandoned, incomplete step {chosen.step} is chosen"
             self.world.note("later step of another branch wins")
 
     def _reset_if_advised(self, attempt: Callable[[], None]) -> None:
