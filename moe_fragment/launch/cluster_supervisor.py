@@ -192,8 +192,8 @@ class ClusterSupervisor:
                 "this job restarts" if self._is_on_platform else "restart every cluster with the same command"
             )
             raise self._external_error(
-                f"run {config.name} stopped early: another cluster has left, and the fleet cannot continue without "
-                f"it; {fix}"
+                f"run {config.name} stopped early: either its launcher has stopped the fleet, or another cluster "
+                f"has left and the fleet cannot continue without it; {fix}"
             )
         return False
 

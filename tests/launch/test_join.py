@@ -176,7 +176,7 @@ def test_restart_does_not_wait_for_a_fleet_that_has_already_restarted(
 
 
 def test_clean_exit_before_the_final_step_is_an_error(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(LaunchError, match="run run stopped early: another cluster has left"):
+    with pytest.raises(LaunchError, match="run run stopped early: either .* or another cluster has left"):
         run(recipe, monkeypatch, [TRAINS])
 
 
