@@ -65,10 +65,14 @@ class Place:
     rank: int
     simulated: bool = False
     """Whether the process has the simulated accelerator."""
+    gpu: bool = False
+    """Whether the process has a CUDA device. The ranks of a cluster need one each, but clusters share them."""
 
     @property
     def device(self) -> str:
         """The device on which this process trains."""
+        if self.gpu:
+            return f"cuda:{self.rank}"
         return f"{simulated_accelerator.DEVICE}:{self.rank}" if self.simulated else "cpu"
 
     @property
@@ -141,18 +145,25 @@ def topology_of(
 class Fleet:
     """A running fleet with `sizes` ranks per cluster and `stages` pipeline stages. Use the `fleets` fixture."""
 
-    def __init__(self, sizes: tuple[int, ...], stages: int = 1, simulated: bool = False) -> None:
+    def __init__(
+        self, sizes: tuple[int, ...], stages: int = 1, simulated: bool = False, gpu: bool = False
+    ) -> None:
         from moe_fragment.fabric import Coordinator
         from moe_fragment.runtime.process_group import free_port
 
         self.sizes = sizes
-        self.places = [Place(sizes, c, r, simulated) for c, size in enumerate(sizes) for r in range(size)]
+        self.places = [
+            Place(sizes, cluster, rank, simulated, gpu)
+            for cluster, size in enumerate(sizes)
+            for rank in range(size)
+        ]
         self.alive = True
         self._logs = Path(tempfile.mkdtemp(prefix="fleet-"))
         self._coordinator = Coordinator(len(sizes), heartbeat_timeout_s=_SUSPENDED_S)
         self._processes: list[BaseProcess] = []
         self._pipes: list[Connection] = []
-        context = multiprocessing.get_context("forkserver")
+        # The fork server has imported DeepSpeed, which has then chosen the CPU.
+        context = multiprocessing.get_context("spawn" if gpu else "forkserver")
         _start_server()
         ports = [free_port() for _ in sizes]
         try:
@@ -284,21 +295,23 @@ class Fleets:
     """A cache of running fleets. Above `MAX_RANKS`, it kills the least recently used to free CPU and memory."""
 
     def __init__(self) -> None:
-        self._running: dict[tuple[tuple[int, ...], int, bool], Fleet] = {}  # least recently used first
+        self._running: dict[tuple[tuple[int, ...], int, bool, bool], Fleet] = {}  # least recently used first
 
-    def __call__(self, *sizes: int, stages: int = 1, simulated: bool = False) -> Fleet:
+    def __call__(self, *sizes: int, stages: int = 1, simulated: bool = False, gpu: bool = False) -> Fleet:
         """Return a fleet with these cluster sizes and pipeline stages, starting it if necessary.
 
         With `simulated`, its ranks have the simulated accelerator, and the test is skipped if that cannot be built.
+        With `gpu`, they have CUDA devices, and the test needs the marker `gpu`.
         """
         if simulated:
             simulated_accelerator.require()
-        fleet = self._running.pop((sizes, stages, simulated), None)
+        key = (sizes, stages, simulated, gpu)
+        fleet = self._running.pop(key, None)
         if fleet is None or not fleet.alive:
             while self._running and sum(sum(up) for up, *_ in self._running) + sum(sizes) > MAX_RANKS:
                 self._running.pop(next(iter(self._running))).kill()
-            fleet = Fleet(sizes, stages, simulated)
-        self._running[sizes, stages, simulated] = fleet
+            fleet = Fleet(*key)
+        self._running[key] = fleet
         return fleet
 
     def close(self) -> None:
@@ -388,7 +401,7 @@ def _join(place: Place, coordinator: str, master_port: int, stages: int) -> Rank
         LOCAL_RANK=str(place.rank),
         MASTER_ADDR="localhost",
         MASTER_PORT=str(master_port),
-        DS_ACCELERATOR="cpu",
+        DS_ACCELERATOR="cuda" if place.gpu else "cpu",
         OMP_NUM_THREADS="1",
     )
     import deepspeed
@@ -400,6 +413,7 @@ def _join(place: Place, coordinator: str, master_port: int, stages: int) -> Rank
     torch.set_num_threads(1)
     if place.simulated:
         simulated_accelerator.install()
+    if place.device != "cpu":
         deepspeed.get_accelerator().set_device(place.rank)
     init_cluster(deepspeed.get_accelerator().communication_backend_name())
     topology = topology_of(place.sizes)

@@ -1,4 +1,7 @@
-"""Every parallel layout, expert exchange and sync strategy trains on the simulated accelerator as on the CPU."""
+"""Every parallel layout, expert exchange and sync strategy trains on an accelerator as on the CPU.
+
+Each case runs on the simulated accelerator, and on a GPU if there is one. Clusters share that GPU, with one rank each.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +49,12 @@ QUANTIZED = [
     ("int8", "zero1-bf16"),
     *(("int4", name) for name in ("zero3-fp32", "expert-parallel", "replicas", "cross-cluster-pipeline")),
 ]
+NEED_TWO_RANKS = ("expert-parallel", "tensor-parallel", "overlapped-pipeline", "pipeline")
+
+
+@pytest.fixture(params=["simulated", pytest.param("gpu", marks=pytest.mark.gpu)])
+def device(request: pytest.FixtureRequest) -> str:
+    return request.param
 
 
 @pytest.fixture(scope="module")
@@ -59,52 +68,65 @@ def train(rank: Rank, recipe: dict[str, Any]) -> None:
         assert {str(weight.device) for weight in run.fleet.backend.module.parameters()} == {rank.place.device}
 
 
-def losses(fleets: Fleets, recipe: dict[str, Any], *, simulated: bool) -> dict[tuple[str, int], float]:
+def recipe_options(layout: str, device: str) -> dict[str, Any]:
+    if device == "simulated":
+        return LAYOUTS[layout]
+    if layout in NEED_TWO_RANKS:
+        pytest.skip("NCCL refuses two ranks on one GPU")
+    return {**LAYOUTS[layout], "sizes": (1, 1)}
+
+
+def losses(fleets: Fleets, recipe: dict[str, Any], device: str) -> dict[tuple[str, int], float]:
     """Train, evaluate and save. Return the loss by cluster and step."""
-    recipe = {**recipe, "name": "simulated" if simulated else "cpu"}
+    recipe = {**recipe, "name": device}
     if "cross_cluster_pipeline" in recipe:
         del recipe["placement"]
     for cluster in recipe["topology"]["clusters"]:
-        cluster["accelerator"] = "h100" if simulated else "cpu"
+        cluster["accelerator"] = "cpu" if device == "cpu" else "h100"
     loaded = load(recipe)
     stages = 2 if "pipeline2" in recipe["deepspeed"]["config"] else 1
-    fleets(*loaded.fleet().sizes, stages=stages, simulated=simulated).run(train, recipe)
+    fleet = fleets(*loaded.fleet().sizes, stages=stages, simulated=device == "simulated", gpu=device == "gpu")
+    fleet.run(train, recipe)
     # A retry would hide an error of the device in a background thread.
     assert not {STEP_DISCARDED, STEP_SKIPPED} & set(RunLog(loaded.run_directory).events["kind"])
     return losses_of(Path(recipe["out"]), recipe)
 
 
-def assert_matches_cpu(fleets: Fleets, recipe: dict[str, Any], *, is_rounded: bool) -> None:
+def assert_matches_cpu(fleets: Fleets, recipe: dict[str, Any], device: str, *, is_rounded: bool) -> None:
     """`is_rounded` allows for bf16 or quantization, which can amplify a difference in the last bit."""
-    actual = losses(fleets, recipe, simulated=True)
-    assert actual == pytest.approx(losses(fleets, recipe, simulated=False), abs=2e-2 if is_rounded else 1e-5)
+    actual = losses(fleets, recipe, device)
+    assert actual == pytest.approx(losses(fleets, recipe, "cpu"), abs=2e-2 if is_rounded else 1e-5)
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_layout(fleets: Fleets, tmp_path: Path, layout: str) -> None:
-    recipe = recipe_for(tmp_path, steps=3, gradient_accumulation_steps=2, eps=1e-5, **LAYOUTS[layout])
-    assert_matches_cpu(fleets, recipe, is_rounded=layout.endswith(("bf16", "replicas", "quantized-dispatch")))
+def test_layout(fleets: Fleets, tmp_path: Path, device: str, layout: str) -> None:
+    options = recipe_options(layout, device)
+    recipe = recipe_for(tmp_path, steps=3, gradient_accumulation_steps=2, eps=1e-5, **options)
+    is_rounded = layout.endswith(("bf16", "replicas", "quantized-dispatch"))
+    assert_matches_cpu(fleets, recipe, device, is_rounded=is_rounded)
 
 
 @pytest.mark.parametrize(("quantization", "layout"), QUANTIZED)
 def test_quantized_experts(
-    fleets: Fleets, tmp_path: Path, base: Path, quantization: str, layout: str
+    fleets: Fleets, tmp_path: Path, base: Path, device: str, quantization: str, layout: str
 ) -> None:
     model = {**LORA, "activation_checkpointing": True, "expert_quantization": quantization}
-    recipe = finetune_recipe(tmp_path, base, model, steps=3, **LAYOUTS[layout])
-    assert_matches_cpu(fleets, recipe, is_rounded=layout.endswith(("bf16", "replicas")))
+    recipe = finetune_recipe(tmp_path, base, model, steps=3, **recipe_options(layout, device))
+    assert_matches_cpu(fleets, recipe, device, is_rounded=layout.endswith(("bf16", "replicas")))
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_strategy(fleets: Fleets, tmp_path: Path, strategy: str) -> None:
+def test_strategy(fleets: Fleets, tmp_path: Path, device: str, strategy: str) -> None:
     sync = STRATEGIES[strategy]
     placement = {} if strategy == "mixing" else EVERYWHERE  # gossip does not support replicated experts
-    recipe = recipe_for(tmp_path, model="qwen3", steps=5, eps=1e-5, sections={"sync": sync, **placement})
+    options = recipe_options("zero1-fp32", device)
+    sections = {"sync": sync, **placement}
+    recipe = recipe_for(tmp_path, model="qwen3", steps=5, eps=1e-5, sections=sections, **options)
     if load(recipe).sync.is_asynchronous:  # the order of the updates varies between runs
-        actual = losses(fleets, recipe, simulated=True)
+        actual = losses(fleets, recipe, device)
         assert all(actual[cluster, 5] < actual[cluster, 1] - 0.3 for cluster in ("ada", "bob"))
     else:
-        assert_matches_cpu(fleets, recipe, is_rounded="codec" in sync)
+        assert_matches_cpu(fleets, recipe, device, is_rounded="codec" in sync)
 
 
 def test_no_strategy_is_missing() -> None:
