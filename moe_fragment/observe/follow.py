@@ -21,8 +21,8 @@ from moe_fragment.observe.layout import (
     EVENTS_FILE,
     LOSS_METRIC,
     METRICS_FILE,
-    REPLICAS,
     UPLOADED,
+    WAIT_ENDS,
     WAITING,
 )
 from moe_fragment.observe.recent_records import recent_records
@@ -212,9 +212,7 @@ def input_tokens(row: Mapping[str, Any]) -> float:
 def is_waiting(directory: Path) -> bool:
     """Return whether the cluster that logs to `directory` has paused training until a lost cluster returns."""
     events = _JsonlTail(directory / EVENTS_FILE, _FIELDS[EVENTS_FILE]).new()
-    changes = [
-        event["kind"] for event in events if event.get("kind") in (WAITING, REPLICAS, "joined", "gone")
-    ]
+    changes = [event["kind"] for event in events if event.get("kind") in (WAITING, *WAIT_ENDS)]
     return changes[-1:] == [WAITING]
 
 

@@ -89,6 +89,8 @@ REPLICAS = "replicas"
 """Event kind: frozen replicas have taken the place of a lost cluster's experts, or have been dropped again."""
 WAITING = "waiting"
 """Event kind: training has paused until a lost cluster returns. The message gives the reason."""
+WAIT_ENDS = ("joined", "resumed", REPLICAS)
+"""The event kinds after which paused training continues."""
 MASKED = "masked"
 """Event kind: a warning that experts are masked, with the expected cost. The field `setting` names the recipe
 setting that masks them even without an outage."""

@@ -13,7 +13,14 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from moe_fragment.observe.layout import COORDINATOR_OUTAGE, FAILOVER_REPLICAS, GONE, MASKED, REPLICAS, WAITING
+from moe_fragment.observe.layout import (
+    COORDINATOR_OUTAGE,
+    FAILOVER_REPLICAS,
+    GONE,
+    MASKED,
+    WAIT_ENDS,
+    WAITING,
+)
 from moe_fragment.observe.merged_log import MergedLog
 
 _AWAITED = {
@@ -21,7 +28,7 @@ _AWAITED = {
     GONE: re.compile(r"^cluster (\S+) is gone .*; the pipeline waits for it$", re.DOTALL),
 }
 _PIPELINE_RESUMED = re.compile(r"the pipeline that paused at step (\d+)")
-_CONTINUED, _STOPPED = ("joined", "resumed", REPLICAS), ("stopped", "left")
+_STOPPED = ("stopped", "left")
 
 
 @dataclass(frozen=True)
@@ -136,7 +143,7 @@ def waits(log: MergedLog) -> list[Wait]:
     A pause is included even if the run later rolled back to an earlier step.
     """
     merged: dict[tuple[Any, ...], Wait] = {}
-    events = _events(log, *_AWAITED, *_CONTINUED, *_STOPPED)
+    events = _events(log, *_AWAITED, *WAIT_ENDS, *_STOPPED)
     for cluster in log.present:  # durations come from one cluster's clock
         repeats: Counter[tuple[Any, ...]] = Counter()
         for wait in _waits_of([event for event in events if event.cluster == cluster]):
@@ -161,7 +168,7 @@ def _waits_of(events: list[Any]) -> Iterator[Wait]:
             start = start or event
         elif start and event and event.kind in _STOPPED:
             stop = stop or event
-        elif start and (event is None or event.kind in _CONTINUED):
+        elif start and (event is None or event.kind in WAIT_ENDS):
             end = stop or event
             seconds = max(0.0, float(end.time - start.time)) if end else None
             yield Wait(

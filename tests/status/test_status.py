@@ -148,6 +148,18 @@ def test_absent_cluster(run: Path, clock: Clock) -> None:
     assert render_status(status).startswith("demo: training without bob\n")
 
 
+@pytest.mark.parametrize(
+    ("later_events", "state"),
+    [(["not_joined", "gone"], "waiting"), (["joined"], "training"), (["stopped", "resumed"], "training")],
+)
+def test_wait_lasts_until_training_continues(run: Path, later_events: list[str], state: str) -> None:
+    with running(run, "ada"):
+        with contextlib.closing(open_writer(run / "ada", 10)) as writer:
+            for kind in (WAITING, *later_events):
+                writer.event(kind, "")
+        assert fleet_status(run)["state"] == state
+
+
 def test_rollback_and_downtime_do_not_count(run: Path, clock: Clock) -> None:
     clock.now += 3600
     train(run, clock, range(6, 8), loss=7.0)

@@ -103,3 +103,18 @@ def test_experts_are_reset_only_on_request(tmp_path):
         accepted = Command(tmp_path, "moe-fragment", "launch", recipe, masked, steps, advice)
         assert accepted.wait() == 0, accepted.output
     assert "reset to their initial weights" in export(run, tmp_path / "model").warnings[0]
+
+
+def test_launch_ends_if_it_waits_for_experts_that_are_lost(tmp_path):
+    recipe = write_recipe(tmp_path, (1, 1), backups=False)
+    with no_leaked_processes(tmp_path):
+        command = Command(tmp_path, "moe-fragment", "launch", recipe)
+        wait_for(command, lambda: len(losses(tmp_path, "run").get("bob", [])) > 17)
+        # Without its checkpoints in sight, the survivor cannot load frozen replicas.
+        signal_cluster(tmp_path, "bob", signal.SIGSTOP)
+        shutil.rmtree(tmp_path / "run" / "bob" / "checkpoints")
+        lose_disk(tmp_path, "bob")
+        assert command.wait() == 1, command.output
+    assert "cluster bob cannot rejoin, and the run cannot continue without it" in command.output
+    assert "'placement.reset_experts=[bob]' to train them from their initial weights" in command.output
+    assert saved_steps(tmp_path / "run" / "ada")[-1] == events(tmp_path, "run", "waiting")[0]["step"]
