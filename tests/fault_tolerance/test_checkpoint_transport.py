@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -68,7 +69,9 @@ def test_a_flipped_bit_is_refused(source: Checkpoint, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("lost", [None, 0, 1], ids=["nobody", "donor", "receiver"])
 def test_all_clusters_notice_a_loss_midway(source: Checkpoint, tmp_path: Path, lost: int | None) -> None:
-    fleet, inboxes = fabrics(3), [Inbox(tmp_path, "ada") for _ in range(3)]
+    fleet = fabrics(3)
+    inboxes = [Inbox(tmp_path, "ada") for _ in range(3)]
+    connected = threading.Barrier(3)
 
     def serialize(share: tuple[int, int]) -> Iterator[torch.Tensor]:
         for index, message in enumerate(serialize_checkpoint(source, WANTED, buffers=True, share=share)):
@@ -78,6 +81,8 @@ def test_all_clusters_notice_a_loss_midway(source: Checkpoint, tmp_path: Path, l
 
     def run(fabric: Fabric) -> str | None:
         with contextlib.closing(fabric), fabric.commit_scope(1):
+            # The first messages fit into the socket buffers, so the receiver could leave before it has links to close.
+            connected.wait()
             return transfer(fabric, 0, 1, serialize, inboxes[fabric.cluster], 60.0)
 
     for error in together(fleet, run):
