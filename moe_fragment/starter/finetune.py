@@ -78,15 +78,19 @@ def propose(request: Request) -> Proposal:
 
 
 def _with_trainable_chat_tokens(recipe: Recipe, request: Request) -> Recipe:
-    """Let LoRA train the reserved chat tokens of a model of our own, which pre-training has never seen."""
+    """Let LoRA train the reserved chat tokens of a model of our own, which pre-training has never seen.
+
+    That includes the end-of-text token, which ends an answer, but is rare in a corpus of long documents.
+    """
     if request.own_model is None or recipe.model.lora is None or recipe.model.adapter is not None:
         return recipe
-    vocabulary = run_tokenizer(recipe.data).get_vocab()
+    tokenizer = run_tokenizer(recipe.data)
+    vocabulary = tokenizer.get_vocab()
     tokens = [vocabulary[token] for token in (*ROLE_TOKENS, *TOOL_TOKENS) if token in vocabulary]
     if not tokens:
         return recipe
     fields = written_fields(recipe)
-    fields["model"]["lora"]["trainable_token_indices"] = tokens
+    fields["model"]["lora"]["trainable_token_indices"] = [tokenizer.eos_token_id, *tokens]
     return request.build(fields)
 
 

@@ -28,16 +28,20 @@ def preference_datasets(recipe: Recipe) -> list[str]:
     return names
 
 
-def default_learning_rate(recipe: Recipe, own_model: OwnModel | None = None) -> float:
-    """Return the usual peak learning rate of the recipe's objective, adapted to a model of our own."""
+def default_learning_rate(
+    recipe: Recipe, own_model: OwnModel | None = None, steps: int | None = None
+) -> float:
+    """Return the usual peak learning rate of the recipe's objective, adapted to `steps` on a model of our own."""
     objective = recipe.objective
     rate = objective.full_learning_rate if recipe.model.lora is None else objective.lora_learning_rate
-    return rate if own_model is None else own_model.rate_factor(recipe) * rate
+    return rate if own_model is None else own_model.rate_factor(recipe, steps) * rate
 
 
-def planned_learning_rate(recipe: Recipe, row: PlanRow, own_model: OwnModel | None = None) -> float:
+def planned_learning_rate(
+    recipe: Recipe, row: PlanRow, own_model: OwnModel | None = None, steps: int | None = None
+) -> float:
     """Return the usual learning rate, adapted to the sync strategy of the plan `row`."""
-    rate = learning_rate_factor(row.job, row.candidate) * default_learning_rate(recipe, own_model)
+    rate = learning_rate_factor(row.job, row.candidate) * default_learning_rate(recipe, own_model, steps)
     return float(f"{rate:.2g}")
 
 

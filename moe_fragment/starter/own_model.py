@@ -11,6 +11,9 @@ from moe_fragment.settings.recipe import Recipe
 
 _FULL_RATE_FRACTION = 0.1
 """Of the peak rate of pre-training. Llama 2 fine-tunes at 0.07 to 0.13 of it (arXiv:2307.09288)."""
+_ANSWER_FORMAT_STEPS = 30
+"""The steps at the peak rate that a base model needs to learn the chat tokens and to end its answers."""
+_MAX_FULL_RATE_FRACTION = 1.0
 _LORA_RATE_FRACTION = 1.0
 _OPTIMIZERS = ("adamw", "muon")
 
@@ -23,6 +26,8 @@ class OwnModel:
     peak_rate: float | None
     has_pinned_experts: bool
     """Whether its latest stage dispatched tokens to the experts of other clusters."""
+    is_base: bool
+    """Whether all its stages have trained on plain text."""
 
     @staticmethod
     def read(name: str) -> OwnModel | None:
@@ -42,12 +47,22 @@ class OwnModel:
             optimizer=optimizer if optimizer in _OPTIMIZERS else None,
             peak_rate=rate if isinstance(rate, float) and rate > 0 else None,
             has_pinned_experts=is_spread and latest.settings.get("experts.exchange") == "tokens",
+            is_base=not any(dataset.examples for stage in stages for dataset in stage.datasets),
         )
 
-    def rate_factor(self, recipe: Recipe) -> float:
-        """Return the factor on an objective's usual learning rate, which suits large published models."""
+    def rate_factor(self, recipe: Recipe, steps: int | None = None) -> float:
+        """Return the factor on an objective's usual learning rate, which suits large published models.
+
+        `steps` is the length of the run, if that is known.
+        """
         if self.peak_rate is None:
             return 1.0
         if recipe.model.lora is None:
-            return max(1.0, _FULL_RATE_FRACTION * self.peak_rate / SFT.full_learning_rate)
+            return max(1.0, self._full_rate_fraction(recipe, steps) * self.peak_rate / SFT.full_learning_rate)
         return max(1.0, _LORA_RATE_FRACTION * self.peak_rate / SFT.lora_learning_rate)
+
+    def _full_rate_fraction(self, recipe: Recipe, steps: int | None) -> float:
+        """Return the fraction of the peak rate at which to train all weights. A short first fine-tune needs more."""
+        if not (steps and self.is_base and recipe.objective == SFT):
+            return _FULL_RATE_FRACTION
+        return min(max(_FULL_RATE_FRACTION, _ANSWER_FORMAT_STEPS / steps), _MAX_FULL_RATE_FRACTION)

@@ -95,7 +95,8 @@ def complete(
     job = job_for(recipe, sample, shape)
     fleet, unknown_speeds = fleet_for(recipe, job)
     row = predict_recipe(recipe, job, fleet)
-    train = {"learning_rate": planned_learning_rate(recipe, row, request.own_model), **_schedule(recipe, row)}
+    rate = planned_learning_rate(recipe, row, request.own_model, count_steps(recipe, row))
+    train = {"learning_rate": rate, **_schedule(recipe, row)}
     reasons = {}
     if is_pretraining:
         train |= pretraining.optimizer_fields(recipe, row)

@@ -16,7 +16,7 @@ from moe_fragment.settings.data import CORPUS
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.objective import default_learning_rate
 from moe_fragment.starter.own_model import OwnModel
-from moe_fragment.starter.proposal import Proposal
+from moe_fragment.starter.proposal import Proposal, count_steps
 from moe_fragment.starter.request import Request
 from moe_fragment.starter.workload import truncated_fraction
 from moe_fragment.train.preflight.planned_recipe import written_fields
@@ -146,10 +146,15 @@ def recipe_files(request: Request, proposal: Proposal, data_path: str | None = N
 def _own_model_reasons(model: OwnModel, proposal: Proposal) -> dict[str, str]:
     reasons = {
         "train.optimizer": "as in pre-training",
-        "model.lora.trainable_token_indices": "the chat tokens, which pre-training has not seen",
+        "model.lora.trainable_token_indices": "the tokens that begin and end the turns of a chat",
     }
-    if model.rate_factor(proposal.recipe) > 1:
+    recipe = proposal.recipe
+    steps = None if proposal.row is None else count_steps(recipe, proposal.row)
+    factor = model.rate_factor(recipe, steps)
+    if factor > 1:
         reasons["train.learning_rate"] = f"follows from the peak of pre-training, {model.peak_rate:g}"
+    if factor > model.rate_factor(recipe):
+        reasons["train.learning_rate"] += "; raised so that a short run learns to end answers"
     return reasons
 
 

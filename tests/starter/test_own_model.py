@@ -11,7 +11,7 @@ from moe_fragment.data.chat_format import ROLE_TOKENS, TOOL_TOKENS
 from moe_fragment.data.rows import Conversation
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.export import export
-from moe_fragment.export.stages import STAGES_FILE, parse_stages, write_stages
+from moe_fragment.export.stages import STAGES_FILE, Stage, StageDataset, parse_stages, write_stages
 from moe_fragment.settings.recipe import Recipe
 from tests.export.serving.exports import GLM_TOKENS
 from tests.hub import serve_hub
@@ -93,13 +93,28 @@ def test_all_weights_are_tuned_and_pinned_experts_stay_pinned(run, name, tmp_pat
     (stage,), _ = parse_stages(json.loads((model / STAGES_FILE).read_text()))
     write_stages([stage.model_copy(update={"clusters": 4, "settings": stage.settings | PINNED})], model)
     with serve_hub(Path.cwd(), tmp_path / "cache", monkeypatch):
-        run(*CHAT, f"--model={name}", "--topology=four-local")
+        run(*CHAT, f"--model={name}", "--topology=four-local", "train.steps=1000")
     chat = Recipe.load("chat")
     assert chat.model.lora is None
     assert chat.train.optimizer == new.train.optimizer == "muon"
     assert chat.train.learning_rate == pytest.approx(0.1 * new.train.learning_rate, rel=0.05)
     assert chat.experts.exchange == "tokens"
     assert chat.placement.policy != "replicated"
+
+
+@pytest.mark.parametrize(
+    ("steps", "has_chatted", "fraction"), [(100, False, 0.3), (10, False, 1.0), (100, True, 0.1)]
+)
+def test_short_first_fine_tune_gets_a_higher_rate(run, steps, has_chatted, fraction):
+    new, _ = pretrain(run)
+    model = export("runs/new", "model").path
+    stages, _ = parse_stages(json.loads((model / STAGES_FILE).read_text()))
+    if has_chatted:
+        write_stages([*stages, Stage(step=400, datasets=[StageDataset(name="train", examples=1000)])], model)
+    run(*CHAT, "--model=model", "--cluster=cpu", f"train.steps={steps}")
+    rate = Recipe.load("chat").train.learning_rate
+    assert rate == pytest.approx(fraction * new.train.learning_rate, rel=0.05)
+    assert ("learns to end answers" in Path("chat/recipe.yaml").read_text()) != has_chatted
 
 
 def test_lora_trains_the_chat_tokens_if_all_weights_do_not_fit(run):
@@ -117,5 +132,5 @@ def test_lora_trains_the_chat_tokens_if_all_weights_do_not_fit(run):
     tokens = AutoTokenizer.from_pretrained("large").convert_ids_to_tokens(
         chat.model.lora.trainable_token_indices
     )
-    assert tokens == [*ROLE_TOKENS, *TOOL_TOKENS]
+    assert tokens == ["<|eos|>", *ROLE_TOKENS, *TOOL_TOKENS]
     assert chat.train.learning_rate == pytest.approx(new.train.learning_rate, rel=0.05)
