@@ -1,5 +1,7 @@
 """The recipe that `init` writes finishes on a device with less memory than predicted, and trains the same model."""
 
+import re
+
 import pytest
 
 from benchmarks.train.device_cost import save_model
@@ -72,7 +74,11 @@ def test_launch_finishes_with_the_losses_of_an_undisturbed_run(tmp_path):
         output = finish(run(tmp_path, "launch", "tune", *RUN, memory_bytes=memory_bytes))
         again = finish(run(tmp_path, "launch", "tune", *RUN, memory_bytes=memory_bytes))
     assert output.count("restarting all clusters") >= 2
-    assert "out of device memory in the first step; the next start uses train.gradient_accumulation" in output
+    # The launcher prints the first cluster's reason, which lacks the phase if another cluster ran out of memory first.
+    fallback = "; the next start uses train.gradient_accumulation"
+    assert re.search(f"out of device memory( in the first step)?{re.escape(fallback)}", output)
+    logs = "".join((tmp_path / "runs" / "tune" / name / "launcher.log").read_text() for name in predicted)
+    assert f"out of device memory in the first step{fallback}" in logs
     assert "so it trains the same model with" in output
     assert "Traceback" not in output
     assert_same_losses(RunLog(tmp_path / "runs" / "tune"), expected)
