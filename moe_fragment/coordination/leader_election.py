@@ -341,15 +341,20 @@ class _HostedCoordinator:
         """Delete the message folders that exited processes left in the object store.
 
         A folder is deleted only after its owner has been disconnected for a grace period. This gives new processes time
-        to connect to the coordinator.
+        to connect to the coordinator. A leader whose renewal is late deletes nothing: its members may have moved to a
+        successor, and a deleted message would block its connection.
         """
-        connected = {*self.coordinator.addresses, self._endpoint.address}
-        now_s = time.monotonic()
-        orphans = [name for name in self._client.names(FOLDER) if name not in connected]
+        orphans = [name for name in self._client.names(FOLDER) if not self._is_connected(name)]
+        now_s = self._client.now()
         self._orphans = {name: self._orphans.get(name, now_s) for name in orphans}
         for name, since_s in self._orphans.items():
-            if now_s - since_s > 2 * self._heartbeat_s:
+            # Deleting the previous folder may have taken long, so both conditions are checked for each.
+            is_in_term = self._leadership.now() <= self._leadership.granting_until_s
+            if now_s - since_s > 2 * self._heartbeat_s and is_in_term and not self._is_connected(name):
                 self._client.clear(f"{FOLDER}/{name}")
+
+    def _is_connected(self, address: str) -> bool:
+        return address == self._endpoint.address or address in self.coordinator.addresses
 
     def close(self) -> None:
         """Record in the object store that this process is no longer the leader, and shut down its coordinator."""

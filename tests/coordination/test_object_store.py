@@ -305,6 +305,40 @@ def test_new_leader_is_elected_when_the_leader_loses_the_store(tmp_path: Path) -
     assert not is_fleet_training_in_store(address, heartbeat_s)
 
 
+@pytest.mark.slow
+def test_replaced_leader_deletes_no_inbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first leader's renewal hangs, so it does not learn that its members have moved to a new leader."""
+    address = str(tmp_path)
+    heartbeat_s = scale_wait(1.0)
+    ada_election, ada = gateway(address, "ada", heartbeat_s)
+    bob_election, bob = gateway(address, "bob", heartbeat_s)
+    client = bob_election._client
+    cleared: list[str] = []
+    is_released = threading.Event()
+    store = ada_election._client._store
+    create = store.create
+
+    def hanging_create(name: str, data: bytes) -> bool:
+        is_released.wait()
+        return create(name, data)
+
+    monkeypatch.setattr(store, "create", hanging_create)
+    monkeypatch.setattr(store, "clear", cleared.append)
+    try:
+        until(lambda: bob_election._hosted is not None, 30.0, lambda: "no new leader was elected")
+        # The new leader deletes each inbox after the grace period, so the old one's has passed too.
+        for name in ("exited", "exited-later"):
+            client.write(f"to/{name}/message", b"unread")
+            until(lambda name=name: name not in client.names("to"), 30.0, lambda: str(client.names("to")))
+        assert ada_election._hosted.is_leader
+        assert cleared == []
+    finally:
+        is_released.set()
+        for election, member in ((ada_election, ada), (bob_election, bob)):
+            member.leave()
+            election.close()
+
+
 def test_leader_that_exits_cleanly_is_replaced_immediately(tmp_path: Path) -> None:
     address = str(tmp_path / "fleet")
     ada_election, ada = gateway(address, "ada", scale_timeout(30.0))
