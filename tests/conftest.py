@@ -65,10 +65,13 @@ def pytest_configure(config: pytest.Config) -> None:
         cache = tempfile.TemporaryDirectory(prefix="hub-")
         config.add_cleanup(cache.cleanup)
         os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_CACHE=cache.name)
+        # Local hubs answer at once. A huge timeout, as is set for some mirrors, overflows in httpcore2 2.19.
+        os.environ.pop("HF_HUB_ETAG_TIMEOUT", None)
         # The conftest.py of a path on the command line is imported before this hook runs.
         if constants := sys.modules.get("huggingface_hub.constants"):
             constants.HF_HUB_OFFLINE = True
             constants.HF_HUB_CACHE = cache.name
+            constants.HF_HUB_ETAG_TIMEOUT = constants.DEFAULT_ETAG_TIMEOUT
 
 
 @pytest.hookimpl(wrapper=True)
