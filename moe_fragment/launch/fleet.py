@@ -55,6 +55,7 @@ from moe_fragment.run_directory import (
     saved_steps,
 )
 from moe_fragment.schema import ConfigError
+from moe_fragment.schema.files import replace_text
 from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.epochs import files_changed
 from moe_fragment.settings.fleet import FleetConfig
@@ -139,7 +140,7 @@ def _launch(
         stack.callback(lock.release)
         relay = ChangeRelay(run)
         shutdown.on_signal = lambda: lock.set_status(ENDING)
-        (run / LAUNCHED_CONFIG).write_text(config.dump(), encoding="utf-8")
+        replace_text(run / LAUNCHED_CONFIG, config.dump())
         for name in topology.names:
             make_directory(run / name)
         lock.set_status(STARTED)

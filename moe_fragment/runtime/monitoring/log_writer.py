@@ -21,6 +21,7 @@ from moe_fragment.observe.layout import (
 from moe_fragment.runtime.monitoring.metrics import Measurements, remote_fraction
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
+from moe_fragment.schema.files import replace_text
 from moe_fragment.sync.cluster_health import worst_by_cluster
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.trackers import Trackers
@@ -101,7 +102,7 @@ class LogWriter:
                 self._directory, cluster=self._cluster, clusters=self._clusters, resume_step=resumed, **shape
             )
             for name, text in files.items():
-                (self._directory / name).write_text(text, encoding="utf-8")
+                replace_text(self._directory / name, text)
         except (ValueError, OSError) as error:
             raise ConfigError(f"{error}; set a different `name` or `out` in the recipe") from None
         if trackers is not None:

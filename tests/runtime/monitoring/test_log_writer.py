@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -91,3 +92,26 @@ def test_resume_with_damaged_files(tmp_path: Path, how: str) -> None:
         assert {file: (directory / file).read_text() for file in files} == files
         assert len(RunLog(directory).events) == 1 + (name == "schema.json")
     assert not unpickle_markers(tmp_path)
+
+
+def test_resuming_on_a_full_disk_keeps_the_recorded_recipe(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {"recipe.yaml": "name: first\n"}
+    writer = LogWriter(tmp_path, "ada", NAMES)
+    writer.open(None, files, **SHAPE)
+    writer.close()
+    write_text = Path.write_text
+
+    def write_to_full_disk(path: Path, text: str, **options: Any) -> int:
+        if "recipe.yaml" not in path.name:
+            return write_text(path, text, **options)
+        path.write_bytes(b"")
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(Path, "write_text", write_to_full_disk)
+    writer = LogWriter(tmp_path, "ada", NAMES)
+    with pytest.raises(ConfigError, match="No space left on device"):
+        writer.open(0, files, **SHAPE)
+    writer.close()
+    assert (tmp_path / "recipe.yaml").read_text() == files["recipe.yaml"]
