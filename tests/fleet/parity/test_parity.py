@@ -14,6 +14,9 @@ With a single token, a router's gradient is proportional to the difference of tw
 not average out, and one sample says little about another. Its tolerance is always 3e-6. Over 60 such gradients, the
 median error was 2.4e-7 for both the fleet and one process, and the largest errors were 1.1e-6 and 1.0e-6.
 
+The same tolerance applies to Mamba's per-head parameters, which have four values in a single layer. Over 24 steps, the
+median error of `A_log` was 4.1e-7 for the fleet and 3.6e-7 for one process; the largest were 1.6e-6 and 1.7e-6.
+
 A zero gradient (an expert without tokens) must be exactly zero, even if fp64 breaks a routing tie differently.
 A gradient that is only rounding noise (its fp64 norm is a millionth of its fp32 norm) may be at most a
 millionth of the whole gradient.
@@ -50,6 +53,7 @@ ROUNDING_FACTOR = 2.0
 NO_GRADIENT = 1e-6
 FEW_VALUES = 16
 ROUTER = re.compile(r"\.gate\.weight$")
+MAMBA_PER_HEAD = re.compile(r"\.mixer\.(A_log|D|dt_bias)$")
 SCORING = re.compile(r"\.self_attn\.[qk]_")
 """Query and key parameters. If a token attends only to itself, their gradients are noise and may be zero."""
 
@@ -163,7 +167,7 @@ def worst_gradient(
         rounding = ROUNDING_FACTOR * float((exact[name] - expected).norm())
         pooled = ROUNDING_FACTOR * norm * rounding_in_any_layer(name, baseline, exact)
         allowed = max(GRADIENT_TOLERANCE * norm, min(max(rounding, pooled), ROUNDING_CAP * norm))
-        if single_token and ROUTER.search(name):
+        if (single_token and ROUTER.search(name)) or MAMBA_PER_HEAD.search(name):
             allowed = ROUNDING_CAP * norm
         if not norm or float(exact[name].norm()) <= NO_GRADIENT * norm:
             noise = NO_GRADIENT * whole if norm or SCORING.search(name) else 0.0
