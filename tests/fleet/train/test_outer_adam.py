@@ -51,10 +51,13 @@ def tensors(checkpoint, kinds):
     }
 
 
-def simulate():
+def simulate(dtype=torch.float32):
     """Train one trunk per cluster around shared experts, with torch's Adam on the global trunk. Return the model."""
     toy = runpy.run_path(str(EXAMPLES / "toy.py"))
-    models = [toy["build_model"]() for _ in SIZES]
+    models = [toy["build_model"]().to(dtype) for _ in SIZES]
+    if dtype == torch.float64:
+        for model in models:
+            model.set_experts_implementation("batched_mm")  # torch's grouped matmul has no fp64
     for model in models[1:]:
         for layer, first in zip(model.model.layers, models[0].model.layers, strict=True):
             layer.mlp.experts = first.mlp.experts
@@ -97,11 +100,13 @@ def test_matches_one_process_and_resumes_bit_identically(home):
     undisturbed = train()
     logged = losses(home, "script")
     model = ConsolidatedModel(checkpoints(home, STEPS))
+    exact = dict(simulate(torch.float64).named_parameters())
     for name, expected in simulate().named_parameters():
         errors = (model.read(name) - expected.detach()).abs()
-        # Adam amplifies the rounding of a gradient near zero, so the largest error depends on the CPU.
-        assert (errors > 2e-5).sum() <= 1, name
-        assert errors.max() < 1e-4, name
+        # Adam amplifies the rounding of a gradient near zero, so the largest errors depend on the CPU.
+        rounding = (expected - exact[name]).detach().abs()
+        assert (errors > 2e-5).sum() <= max(1, (rounding > 2e-5).sum()), name
+        assert errors.max() < max(1e-4, rounding.max()), name
 
     for name in EXPERTS:
         shutil.rmtree(checkpoint_path(home / "script" / name, STEPS))
