@@ -29,12 +29,12 @@ from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.rank_file import Tensors
 from moe_fragment.checkpoint.retention import ProtectedSteps
 from moe_fragment.checkpoint.snapshot import rank_tensors, restore_rank, sync_reader
+from moe_fragment.checkpoint.tokenizer_files import save_tokenizer_files
 from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.checkpoint.user_state import Stateful, collect_user_state, read_user_state, serialize
 from moe_fragment.checkpoint.vocabulary_record import OTHER_VOCABULARY
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.peft_support import peft_configs
-from moe_fragment.models.pretrained.loading import GENERATION
 from moe_fragment.run_directory import MANIFEST, DamagedError, RunLock
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.buffer_ranges import BufferRanges
@@ -346,17 +346,8 @@ class Checkpointer:
 
     def _write_tokenizer(self) -> None:
         """Save the tokenizer and generation config, which an export needs."""
-        if self.fabric.local_rank or self.state.tokenizer is None:
-            self._has_tokenizer = True
-            return
-        folder = self.directory / "tokenizer"
-        folder.mkdir(exist_ok=True)  # transformers would only log a failure to create it
-        try:
-            self.state.tokenizer.save_pretrained(folder)
-        except Exception as error:  # tokenizers raises a bare Exception on a full disk
-            raise OSError(str(error)) from None
-        if self.state.info.generation_config is not None:
-            (self.directory / GENERATION).write_bytes(self.state.info.generation_config)
+        if self.fabric.local_rank == 0 and self.state.tokenizer is not None:
+            save_tokenizer_files(self.directory, self.state.tokenizer, self.state.info.generation_config)
         self._has_tokenizer = True
 
     @property

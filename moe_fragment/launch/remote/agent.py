@@ -48,8 +48,9 @@ from moe_fragment.launch.remote.file_sync import (
 )
 from moe_fragment.launch.remote.slurm import run_jobs
 from moe_fragment.observe.layout import SCHEMA_FILE
-from moe_fragment.run_directory import RunLock, make_directory
+from moe_fragment.run_directory import LAUNCHED_CONFIG, RunLock, make_directory
 from moe_fragment.schema import ConfigError, parse_yaml
+from moe_fragment.schema.files import replace_text
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
@@ -90,8 +91,8 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
     config = (FleetConfig if script else Recipe).from_dict(fields)
     directory = config.run_directory / cluster
     make_directory(directory)
-    path = directory / ".launched.yaml"
-    path.write_text(config.dump(), encoding="utf-8")
+    path = directory / LAUNCHED_CONFIG
+    replace_text(path, config.dump())
     ended = threading.Event()
     streamer = None
     if not has_token(directory, request["token"]):
