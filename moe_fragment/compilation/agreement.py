@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves, tree_map
 
 from moe_fragment.compilation.region import module_view
 
@@ -15,6 +18,8 @@ _ROUNDINGS = 8
 """The tolerance in half precision, in units of its epsilon. Eager mode rounds after every operator."""
 _MAX_FLIPPED_SHARE = 0.01
 """The share of integer results, such as expert ids or quantization levels, that rounding may change."""
+_COMPARED_ELEMENTS = 2**24
+"""Results are compared in chunks of this size, because the device's memory may be nearly full."""
 
 
 class DisagreementError(ArithmeticError):
@@ -22,25 +27,34 @@ class DisagreementError(ArithmeticError):
 
 
 def copy_arguments(args: Sequence[Any]) -> tuple[Any, ...]:
-    """Return copies of a region's arguments that share no tensor, hook or autograd history with the originals."""
-    return tuple(map(_copy, args))
+    """Return copies of a region's arguments that share no hook or autograd history with the originals.
+
+    A region may write only to the tensors that it is given directly, so only their memory is copied.
+    """
+    return tuple(_copy(arg) if isinstance(arg, Tensor) else tree_map(_detach, arg) for arg in args)
 
 
-def _copy(value: Any) -> Any:
+def _detach(value: Any) -> Any:
     if isinstance(value, nn.Module):
         view = module_view(value)
-        for store in ("_parameters", "_buffers"):
-            vars(view)[store] = {name: _copy(tensor) for name, tensor in vars(view)[store].items()}
+        for store in ("_parameters", "_buffers", "_modules"):
+            vars(view)[store] = {name: _detach(member) for name, member in vars(view)[store].items()}
         return view
-    if not isinstance(value, Tensor):
-        return value
+    return _as_leaf(value.detach(), like=value) if isinstance(value, Tensor) else value
+
+
+def _as_leaf(tensor: Tensor, *, like: Tensor) -> Tensor:
+    if isinstance(like, nn.Parameter):
+        return nn.Parameter(tensor, requires_grad=like.requires_grad)
+    return tensor.requires_grad_(like.requires_grad)
+
+
+def _copy(value: Tensor) -> Tensor:
     # The strides are kept, because a graph is specialized to them.
     span = 1 + sum((size - 1) * stride for size, stride in zip(value.shape, value.stride(), strict=True))
     storage = value.detach().as_strided((span if value.numel() else 0,), (1,)).clone()
     copy = value.new_empty(0).set_(storage.untyped_storage(), 0, value.shape, value.stride())
-    if isinstance(value, nn.Parameter):
-        return nn.Parameter(copy, requires_grad=value.requires_grad)
-    return copy.requires_grad_(value.requires_grad)
+    return _as_leaf(copy, like=value)
 
 
 def check_agreement(
@@ -53,7 +67,9 @@ def check_agreement(
     inputs = (copy_arguments(args), copy_arguments(args))
     # In the other order, a kernel that skips elements could find the right values in reused memory.
     actual = _tensors(compiled(*inputs[1]))
-    expected = _tensors(eager(*inputs[0]))
+    tolerance = _tolerance([*actual, *_tensors(args)])
+    with _FollowNearTies(actual, tolerance):
+        expected = _tensors(eager(*inputs[0]))
     if [(each.shape, each.dtype) for each in expected] != [(each.shape, each.dtype) for each in actual]:
         raise DisagreementError("its results differ from eager mode in shape or dtype")
     if is_exact:
@@ -61,7 +77,6 @@ def check_agreement(
         if not all(torch.allclose(first, second, 0, 0, equal_nan=True) for first, second in pairs):
             raise DisagreementError("its results are not bit-identical to eager mode")
         return
-    tolerance = _tolerance([*expected, *_tensors(args)])
     is_kept_T = _rows_with_equal_integers(expected, actual)
     expected = [_keep_rows(each, is_kept_T) for each in expected if each.is_floating_point()]
     actual = [_keep_rows(each, is_kept_T) for each in actual if each.is_floating_point()]
@@ -70,12 +85,38 @@ def check_agreement(
         _compare("gradients", _gradients(expected, inputs[0]), _gradients(actual, inputs[1]), tolerance)
 
 
+class _FollowNearTies(TorchFunctionMode):
+    """Makes `topk` select what the compiled function has selected, where the scores differ only by rounding.
+
+    In half precision, a tenth of the tokens can have such a tie among several hundred experts.
+    """
+
+    def __init__(self, results: Sequence[Tensor], tolerance: float) -> None:
+        super().__init__()
+        self._choices = {each.shape: each for each in results if each.dtype == torch.int64}
+        self._tolerance = tolerance
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if func not in (torch.topk, torch.Tensor.topk) or result.indices.shape not in self._choices:
+            return result
+        scores_TE = args[0]
+        other_TK = self._choices[result.indices.shape].clamp(0, scores_TE.shape[-1] - 1)
+        best_TK = result.values.sort().values
+        gap_TK = (best_TK - scores_TE.gather(-1, other_TK).sort().values).abs()
+        is_tied_T1 = (gap_TK <= self._tolerance * best_TK.abs().amax(-1, keepdim=True)).all(-1, keepdim=True)
+        index_TK = other_TK.where(is_tied_T1, result.indices)
+        return torch.return_types.topk((scores_TE.gather(-1, index_TK), index_TK))
+
+
 def _tensors(values: Any) -> list[Tensor]:
     """Return the tensors among a region's results or arguments."""
     tensors: list[Tensor] = []
-    for value in values if isinstance(values, tuple | list) else (values,):
+    for value in tree_leaves(values):
         if isinstance(value, nn.Module):
-            tensors += value.parameters(recurse=False)
+            tensors += value.parameters()
         elif isinstance(value, Tensor):
             tensors.append(value)
     return tensors
@@ -114,18 +155,34 @@ def _gradients(results: Sequence[Tensor], args: Sequence[Any]) -> list[Tensor]:
     generator = torch.Generator(outputs[0].device).manual_seed(0)
     gradients = [output.new_empty(output.shape).normal_(generator=generator) for output in outputs]
     leaves = [tensor for tensor in _tensors(args) if tensor.requires_grad]
-    return list(torch.autograd.grad(outputs, leaves, gradients, materialize_grads=True))
+    found = torch.autograd.grad(outputs, leaves, gradients, allow_unused=True)
+    # An expanded zero takes no memory, which matters for the experts beside a router.
+    return [
+        leaf.new_zeros(()).expand_as(leaf) if gradient is None else gradient
+        for leaf, gradient in zip(leaves, found, strict=True)
+    ]
 
 
 @torch.no_grad()
 def _compare(what: str, expected: Sequence[Tensor], actual: Sequence[Tensor], tolerance: float) -> None:
     for first, second in zip(expected, actual, strict=True):
-        is_finite = first.isfinite()  # Masked experts have infinite logits.
-        reference = first.float().where(is_finite, 0)
-        error = float(torch.linalg.vector_norm(second.float().where(is_finite, 0) - reference))
-        scale = float(torch.linalg.vector_norm(reference))
+        error, scale = _norms(first, second)
         if not error <= tolerance * scale:
             difference = error / scale if scale else error
             raise DisagreementError(
                 f"its {what} differ from eager mode by {difference:.1e}, where {tolerance:.1e} is allowed"
             )
+
+
+def _norms(expected: Tensor, actual: Tensor) -> tuple[float, float]:
+    """Return the L2 norms of the difference and of `expected`."""
+    rows = max(1, _COMPARED_ELEMENTS // max(1, expected.shape[1:].numel()))
+    chunks = (torch.atleast_1d(tensor).split(rows) for tensor in (expected, actual))
+    errors = []
+    scales = []
+    for first, second in zip(*chunks, strict=True):
+        is_finite = first.isfinite()  # Masked experts have infinite logits.
+        reference = first.float().where(is_finite, 0)
+        errors.append(float(torch.linalg.vector_norm(second.float().where(is_finite, 0) - reference)))
+        scales.append(float(torch.linalg.vector_norm(reference)))
+    return math.hypot(*errors), math.hypot(*scales)

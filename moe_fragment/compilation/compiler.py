@@ -24,6 +24,7 @@ import torch._functorch.config
 from torch import Tensor, nn
 from torch.overrides import _get_current_function_mode_stack
 from torch.utils._device import DeviceContext
+from torch.utils._pytree import tree_leaves
 
 from moe_fragment.compilation.agreement import DisagreementError, check_agreement, copy_arguments
 from moe_fragment.compilation.region import NOT_COMPILED, Region, call
@@ -74,6 +75,9 @@ class Compiler:
         self.report = CompileReport()
         self.is_warming_up = True
         """Whether new graphs may be compiled."""
+        self.missed_calls = 0
+        """The number of calls after the warm-up for which a graph could have been compiled."""
+        self._is_checking = False
         self._busy = busy
         self._backend = backend
         self._thread = threading.current_thread()
@@ -84,11 +88,13 @@ class Compiler:
 
     def run(self, region: Region[Any], args: tuple[Any, ...], recompute: bool) -> Any:
         """Return the result of the first graph that fits `args`, or `NOT_COMPILED`. Compile one during the warm-up."""
-        if _is_intercepted():
+        if self._is_checking or _is_intercepted():
             return NOT_COMPILED
         result = self._run_graphs(region, args, recompute)
-        if result is NOT_COMPILED and self._may_compile(region, args):
-            if threading.current_thread() is self._thread or not region.in_background:
+        if result is NOT_COMPILED and self._can_compile(region, args):
+            if not self.is_warming_up:
+                self.missed_calls += 1
+            elif threading.current_thread() is self._thread or not region.in_background:
                 self._compile(region, args, recompute)
                 result = self._run_graphs(region, args, recompute)
                 if result is NOT_COMPILED and region not in self._refused:
@@ -115,8 +121,8 @@ class Compiler:
                 return result
         return NOT_COMPILED
 
-    def _may_compile(self, region: Region[Any], args: Sequence[Any]) -> bool:
-        if not self.is_warming_up or region in self._refused or torch.is_inference_mode_enabled():
+    def _can_compile(self, region: Region[Any], args: Sequence[Any]) -> bool:
+        if region in self._refused or torch.is_inference_mode_enabled():
             return False
         if any(isinstance(arg, Tensor) and type(arg) not in (Tensor, nn.Parameter) for arg in args):
             return False  # The operators of a DTensor may communicate.
@@ -135,6 +141,7 @@ class Compiler:
                 torch._dynamo.maybe_mark_dynamic(tensor, dim)
             return compiled(region.function, recompute, *copies)
 
+        self._is_checking = True  # The eager side must not run the graphs of nested regions.
         try:
             with self._busy(), _isolated(args):
                 eager = partial(call, region.function, False)
@@ -144,6 +151,8 @@ class Compiler:
         else:
             self._graphs[region].append(torch._dynamo.run(entry))
             self.report.graphs[region.name] = self.report.graphs.get(region.name, 0) + 1
+        finally:
+            self._is_checking = False
         self.report.seconds += time.monotonic() - started_s
 
     def _refuse(self, region: Region[Any], error: Exception) -> None:
@@ -170,11 +179,9 @@ def _entry(function: Callable[..., Any], recompute: bool, *args: Any) -> Any:
 def _dynamic_dims(region: Region[Any], args: Sequence[Any]) -> Iterator[tuple[Tensor, int]]:
     """Yield the token dimensions that have more than one element."""
     for position, dims in region.dynamic.items():
-        if (tensor := args[position]) is None:
-            continue
-        for dim in dims:
-            if tensor.shape[dim] > 1:
-                yield tensor, dim
+        for tensor in tree_leaves(args[position]):
+            if isinstance(tensor, Tensor):
+                yield from ((tensor, dim) for dim in dims if tensor.shape[dim] > 1)
 
 
 def _is_intercepted() -> bool:
@@ -193,6 +200,7 @@ def _isolated(args: Sequence[Any]) -> Iterator[None]:
         torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor),
         torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type),
         torch._functorch.config.patch(donated_buffer=False),  # Donation would rule out `retain_graph`.
+        torch._dynamo.config.patch(skip_fsdp_guards=False),  # One graph serves many modules.
         warnings.catch_warnings(action="ignore"),
     ):
         yield

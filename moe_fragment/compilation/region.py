@@ -2,6 +2,9 @@
 
 A region runs no collectives or module hooks, and draws no random numbers. Parameter gathering, token
 dispatch and the switches between interleaved micro-batches therefore all happen between regions.
+
+Regions may be nested. The graph of the outer region includes the inner ones. These get graphs of their own only where
+the outer region runs eagerly or is not used.
 """
 
 from __future__ import annotations
@@ -39,11 +42,12 @@ def is_compiling_regions() -> bool:
 
 
 class Region[T]:
-    """A pure function of positional tensors, constants and module views. It returns one tensor or a tuple of them.
+    """A pure function of positional tensors, constants, modules and tuples of these, which returns tensors.
 
     Args:
         name: what messages call the region.
-        dynamic: the dimensions that depend on the number of tokens, by argument name.
+        dynamic: the dimensions that depend on the number of tokens, by argument name. For a tuple, they apply to
+            each of its tensors.
         needs_grad: whether to compile only the calls that record gradients. Evaluation then computes like the export.
         is_exact: whether compiled results must equal eager ones bit for bit, because all sites need the same.
         in_background: whether a thread may call the region while the training thread runs. It needs no gradients.
@@ -105,9 +109,22 @@ def module_view(module: torch.nn.Module) -> Any:
 
     The copy has no `forward` of its own, and plain dictionaries where ZeRO-3 has ones that gather parameters.
     """
+    if torch.compiler.is_dynamo_compiling():
+        return module
     view = object.__new__(type(module))
     attributes = vars(view)
     attributes.update(vars(module))
     attributes.pop("forward", None)
     attributes["_parameters"] = dict(module._parameters.items())
     return view
+
+
+def has_hooks(module: torch.nn.Module) -> bool:
+    """Return whether calling `module` runs anything but the `forward` of its class."""
+    return bool(
+        module._forward_pre_hooks
+        or module._forward_hooks
+        or module._backward_pre_hooks
+        or module._backward_hooks
+        or "forward" in vars(module)
+    )

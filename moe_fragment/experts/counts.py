@@ -6,6 +6,7 @@ recomputation avoids it by reusing the counts, the routing decisions and the rec
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar, Token
 from itertools import islice
@@ -23,7 +24,7 @@ class RoutingCache:
 
     def __init__(self) -> None:
         self._recorded: list[Any] = []
-        self._replay: Iterator[Any] | None = None
+        self._replay: deque[Any] | None = None
         self._reset_token: Token[RoutingCache | None] | None = None
 
     def enter(self, *, replays: bool) -> None:
@@ -32,7 +33,7 @@ class RoutingCache:
         In the first forward, pass `replays=False` to record the routing decisions and token counts. During activation
         recomputation, pass `replays=True` to reuse them.
         """
-        self._replay = iter(self._recorded) if replays else None
+        self._replay = deque(self._recorded) if replays else None
         self._reset_token = _active_cache.set(self)
 
     def leave(self) -> None:
@@ -43,10 +44,14 @@ class RoutingCache:
     def get[T](self, compute: Callable[[], T]) -> T:
         """Record and return the result of `compute`. In a recomputation, return the next recorded result instead."""
         if self._replay is not None:
-            return next(self._replay)
+            return self._replay.popleft()
         result = compute()
         self._recorded.append(result)
         return result
+
+    def peek(self) -> Any:
+        """Return what the next call of `get` will return in a recomputation, and None in the first forward."""
+        return self._replay[0] if self._replay else None
 
 
 def has_routing_cache() -> bool:
@@ -69,6 +74,12 @@ def replay_choice(choice: torch.Tensor) -> torch.Tensor:
     A recomputed decision could differ because of rounding.
     """
     return replay(lambda: choice)
+
+
+def upcoming_choice() -> torch.Tensor | None:
+    """Return what the next `replay_choice` will return during activation recomputation, and otherwise None."""
+    cache = _active_cache.get()
+    return None if cache is None else cache.peek()
 
 
 def counts_to_host(**parts: torch.Tensor) -> dict[str, list[int]]:

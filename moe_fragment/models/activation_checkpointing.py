@@ -5,14 +5,13 @@ to other experts than in the first forward. The indices of a router's `topk` cal
 replayed. Their values, which have a gradient, are recomputed.
 
 Intercepting torch functions in Python is slow, so it is limited to the few calls between the start of an MoE block
-and its experts.
+and its experts. A router that sets `replays_top_k` needs none of it, and stays compilable.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack
 from contextvars import ContextVar
 from typing import Any
 
@@ -79,16 +78,6 @@ def _begin_routing(_module: nn.Module, _inputs: Any) -> None:
 def _end_routing(_module: nn.Module, _inputs: Any) -> None:
     if (scope := _router_scope.get()) is not None:
         scope.close()
-
-
-@contextmanager
-def replayed_top_k() -> Iterator[None]:
-    """Record or replay the `topk` calls of the block, if the layer is checkpointed.
-
-    A router that uses this sets `replays_top_k`. The rest of its MoE block can then be compiled.
-    """
-    with nullcontext() if _router_scope.get() is None else _TopKReplay():
-        yield
 
 
 def _hook_routers(model: nn.Module) -> None:

@@ -25,9 +25,9 @@ from transformers.utils.generic import can_return_tuple, merge_with_config_defau
 from transformers.utils.output_capturing import OutputRecorder, capture_outputs
 
 from moe_fragment.models.configuration import FragmentMoeConfig
+from moe_fragment.models.decoder_layer import FragmentMoeDecoderLayer
 from moe_fragment.models.layers import (
     FragmentMoeAttention,
-    FragmentMoeDecoderLayer,
     FragmentMoeExperts,
     FragmentMoeRMSNorm,
     FragmentMoeRotaryEmbedding,

@@ -1,7 +1,7 @@
-"""Turns the cheap operations between a decoder layer's matmuls into regions, which can be compiled or recomputed.
+"""Turns the cheap operations between the matmuls of a published family into regions, to compile or recompute them.
 
-The regions call the model's own code, so no family needs more than the usual module names. Linear layers stay outside.
-They gain nothing from fusion, and LoRA, ZeRO-3 and tensor parallelism have replaced or hooked them.
+The regions call the model's own code, so no family needs more than the usual module names. Linear layers stay outside,
+because LoRA, ZeRO-3 and tensor parallelism have replaced or hooked them. FragmentMoe calls its regions itself.
 
 A batch is folded into one row where that is possible, so that one graph serves every batch size.
 
@@ -67,7 +67,7 @@ def use_rotary_regions(model: nn.Module, cleanup: ExitStack) -> None:
         ):  # The `kernels` package wraps it.
             function = inspect.getclosurevars(type(original).forward).nonlocals.get("func")
         if _is_plain_rotation(function):
-            namespace[_ROTATION] = partial(_rotate, function)
+            namespace[_ROTATION] = partial(rotate, function)
             cleanup.callback(namespace.__setitem__, _ROTATION, original)
 
 
@@ -88,8 +88,7 @@ def _is_published_leaf(module: nn.Module) -> bool:
 
 def _is_rowwise(norm: nn.Module) -> bool:
     """Return whether a norm is known to treat each vector along the last dimension alike."""
-    is_known = _is_published_leaf(norm) or type(norm).__module__.startswith("moe_fragment.")
-    return is_known and all(parameter.dim() == 1 for parameter in norm.parameters())
+    return _is_published_leaf(norm) and all(parameter.dim() == 1 for parameter in norm.parameters())
 
 
 @cache
@@ -181,15 +180,15 @@ def _gate(activation: nn.Module, gate_TI: Tensor, up_TI: Tensor) -> Tensor:
     return inner_TI
 
 
-def gated_mlp(mlp: Any, gate_input: Tensor, up_input: Tensor) -> Tensor:
-    """Return `down_proj(act_fn(gate_proj(gate_input)) * up_proj(up_input))`."""
-    gate = mlp.gate_proj(gate_input)
+def gated_mlp(mlp: Any, x: Tensor) -> Tensor:
+    """Return `down_proj(act_fn(gate_proj(x)) * up_proj(x))`."""
+    gate = mlp.gate_proj(x)
     activation = mlp.act_fn
     if not _takes_region(mlp, (gate,), {}) or activation._parameters or activation._modules:
-        inner = activation(gate) * mlp.up_proj(up_input)
+        inner = activation(gate) * mlp.up_proj(x)
     else:
-        matrices = (tensor.flatten(0, -2) for tensor in (gate, mlp.up_proj(up_input)))
-        inner = _gate(module_view(activation), *matrices, recompute=vars(mlp).get(RECOMPUTES, False))
+        matrices = (tensor.flatten(0, -2) for tensor in (gate, mlp.up_proj(x)))
+        inner = _gate(module_view(activation), *matrices, recompute=getattr(mlp, RECOMPUTES, False))
         inner = inner.view(gate.shape)
     out: Tensor = mlp.down_proj(inner)
     return out
@@ -198,7 +197,7 @@ def gated_mlp(mlp: Any, gate_input: Tensor, up_input: Tensor) -> Tensor:
 def _mlp_forward(mlp: nn.Module, *args: Any, **kwargs: Any) -> Any:
     if not _takes_region(mlp, args, kwargs):
         return type(mlp).forward(mlp, *args, **kwargs)
-    return gated_mlp(mlp, args[0], args[0])
+    return gated_mlp(mlp, args[0])
 
 
 @region("rotary embedding", query_THD=[0], key_TGD=[0], cos_TD=[0], sin_TD=[0])
@@ -210,10 +209,11 @@ def _rotation(
     return query_1HTD[0].transpose(0, 1).contiguous(), key_1GTD[0].transpose(0, 1).contiguous()
 
 
-def _rotate(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def rotate(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a function like transformers' `apply_rotary_pos_emb`, as a region if its arguments are the usual ones."""
     if (
         kwargs
-        or not torch.is_grad_enabled()
+        or not (is_compiling_regions() and torch.is_grad_enabled())
         or [arg.dim() for arg in args[:4]] + [len(args)] != [4, 4, 3, 3, 4]
     ):
         return function(*args, **kwargs)

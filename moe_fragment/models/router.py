@@ -9,7 +9,7 @@ Shapes: B batch, S sequence, T tokens (B * S), D model width, E experts, K exper
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from transformers.utils.generic import maybe_autocast
 
 from moe_fragment.codecs import to_device
-from moe_fragment.compilation.region import region
-from moe_fragment.models.activation_checkpointing import replayed_top_k
+from moe_fragment.compilation.region import is_compiling_regions, region
+from moe_fragment.experts.counts import has_routing_cache, upcoming_choice
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.placement import splits_groups
 
@@ -27,6 +27,15 @@ _SIGMOID_SUM_EPS = 1e-20
 
 Choose = Callable[[Tensor], Tensor]
 """A function that selects expert ids [T, K] from scores [T, E], in which excluded experts are -inf."""
+
+
+class Preferences(NamedTuple):
+    """What steers a router's choice besides its scores and its load-balancing bias."""
+
+    excluded_E: Tensor | None
+    """True for the experts that may not be selected."""
+    preferred_E: Tensor | None
+    """The locality bias."""
 
 
 class ExactBuffers(nn.Module):
@@ -85,7 +94,7 @@ class FragmentMoeRouter(ExactBuffers):
         self.preferred_E: Tensor | None = None
         """Optional locality bias, added to the logits in training. It affects selection but not routing weights."""
         self._limits_groups = self.n_group > 1
-        self._excluded_cache: tuple[tuple[int, ...], Tensor] = ((), torch.zeros(0))
+        self._excluded_cache: tuple[tuple[int, ...] | None, Tensor] = ((), torch.zeros(0))
         counts = torch.zeros(config.num_experts, dtype=torch.int64)
         self.register_buffer("tokens_per_expert", counts, persistent=False)
 
@@ -98,26 +107,50 @@ class FragmentMoeRouter(ExactBuffers):
         Logits and weights are at least fp32. Unlike in Qwen3-MoE, the weights are not cast to the model's dtype. That
         cast is unnecessary because the experts cast their output after weighting it.
         """
+        return self.route(hidden, self.preferences(hidden.device), self.replayed_choice(hidden))
+
+    def preferences(self, device: torch.device) -> Preferences:
+        """Return the current preferences on `device`."""
+        if self.preferred_E is not None:
+            self.preferred_E = self.preferred_E.to(device)
+        # With a mask that excludes nothing, a graph also fits after a cluster has been lost.
+        needs_mask = self.held is not None or is_compiling_regions()
+        excluded_E = self._excluded(device) if needs_mask else None
+        return Preferences(excluded_E, self.preferred_E if self.training else None)
+
+    def replayed_choice(self, hidden: Tensor) -> Tensor | None:
+        """Return the first forward's expert ids in an activation recomputation, and None without checkpointing.
+
+        The first forward itself gets ids of -1, because both passes must run the same graph.
+        """
+        if not has_routing_cache():
+            return None
+        index_TK = upcoming_choice()
+        if index_TK is None:
+            return hidden.new_full((hidden.shape[:-1].numel(), self.top_k), -1, dtype=torch.int64)
+        return index_TK
+
+    def route(
+        self, hidden: Tensor, preferences: Preferences, replayed_TK: Tensor | None
+    ) -> tuple[Tensor, Tensor, Tensor]:
+        """Compute `forward` from the results of `preferences` and `replayed_choice`, without any side effect."""
         hidden_TD = hidden.reshape(-1, hidden.shape[-1])
+        excluded_E, preferred_E = preferences
         with maybe_autocast(hidden.device.type, enabled=False):
-            excluded_E = self._excluded(hidden.device) if self.held is not None else None
             logits_TE, scores_TE = _score(
                 hidden_TD, self.weight, excluded_E, self.scores, recompute=self.recomputes_cheap_operations
             )
-            bias_E = self.e_score_correction_bias
-            choice_TE = scores_TE
-            if self.preferred_E is not None and self.training:
-                self.preferred_E = self.preferred_E.to(logits_TE.device)
-                choice_TE = self.scores(logits_TE + self.preferred_E)
-            if bias_E is not None:
-                choice_TE = choice_TE + bias_E
+            choice_TE = scores_TE if preferred_E is None else self.scores(logits_TE + preferred_E)
+            if self.e_score_correction_bias is not None:
+                choice_TE = choice_TE + self.e_score_correction_bias
             if excluded_E is not None:
                 choice_TE = choice_TE.masked_fill(excluded_E, -torch.inf)
-            with replayed_top_k():
-                if self.reroute is not None and self.training:
-                    index_TK = self.reroute(self.choose, choice_TE, scores_TE)
-                else:
-                    index_TK = self.choose(choice_TE)
+            if self.reroute is not None and self.training:
+                index_TK = self.reroute(self.choose, choice_TE.detach(), scores_TE)
+            else:
+                index_TK = self.choose(choice_TE.detach())
+            if replayed_TK is not None:
+                index_TK = index_TK.where(replayed_TK < 0, replayed_TK)
             eps = None
             if self.norm_topk_prob:
                 eps = _SIGMOID_SUM_EPS if self.scoring == "sigmoid" else 0.0
@@ -165,19 +198,13 @@ class FragmentMoeRouter(ExactBuffers):
             held or (), self.num_experts, self.n_group
         )
 
-    def held_on(self, device: torch.device) -> Tensor:
-        """Return the sorted ids of the selectable experts as a tensor on `device`, without a device synchronization."""
-        assert self.held is not None
-        return (~self._excluded(device)).nonzero_static(size=len(self.held))[:, 0]
-
     def _excluded(self, device: torch.device) -> Tensor:
-        """Return a mask [E] of the excluded experts. It is cached because building it synchronizes the device."""
-        assert self.held is not None
+        """Return a cached mask [E] of the excluded experts."""
         known, excluded_E = self._excluded_cache
         if known != self.held or excluded_E.device != device:
-            excluded_E = torch.ones(self.num_experts, dtype=torch.bool)
-            excluded_E[list(self.held)] = False
-            excluded_E = excluded_E.to(device)
+            excluded_E = torch.full((self.num_experts,), self.held is not None, device="cpu")
+            excluded_E[list(self.held or ())] = False
+            excluded_E = to_device(excluded_E, device)
             self._excluded_cache = self.held, excluded_E
         return excluded_E
 
@@ -189,7 +216,7 @@ class FragmentMoeRouter(ExactBuffers):
         return logits_TE.softmax(dim=-1) if self.scoring == "softmax" else logits_TE.sigmoid()
 
     @torch.no_grad()
-    def count(self, index_TK: Tensor, token_mask_T: Tensor | None = None) -> None:
+    def count(self, index_TK: Tensor, token_mask: Tensor | None = None) -> None:
         """Add the number of tokens routed to each expert to `tokens_per_expert`.
 
         `index_TK` holds the expert ids chosen for each token. Padding tokens are not counted. This method does nothing
@@ -198,6 +225,7 @@ class FragmentMoeRouter(ExactBuffers):
         # Do not count again when activation checkpointing reruns the forward during backward.
         if not self.is_counting or torch._C._current_graph_task_id() != -1:
             return
+        token_mask_T = None if token_mask is None else token_mask.flatten()
         self.tokens_per_expert += assignments(index_TK, self.num_experts, token_mask_T)
 
     def extra_repr(self) -> str:
@@ -237,7 +265,12 @@ def assignments(index_TK: Tensor, num_experts: int, token_mask_T: Tensor | None 
     return zeros_E.scatter_add_(-1, index_TK.flatten(-2), counts_TK.flatten(-2))
 
 
-def balance_loss(scores_BSE: Tensor, index_BSK: Tensor, token_mask_BS: Tensor | None = None) -> Tensor:
+def balance_loss(
+    scores_BSE: Tensor,
+    index_BSK: Tensor,
+    token_mask_BS: Tensor | None = None,
+    excluded_E: Tensor | None = None,
+) -> Tensor:
     """Compute the load-balancing loss of one MoE layer.
 
     This is the Switch Transformer loss (arXiv 2101.03961, eq. 4 to 6). It is computed per sequence, as in DeepSeek-V3
@@ -254,8 +287,10 @@ def balance_loss(scores_BSE: Tensor, index_BSK: Tensor, token_mask_BS: Tensor | 
         scores_BSE: the router's scores without the bias, [batch, sequence, E].
         index_BSK: the chosen expert ids, [batch, sequence, K].
         token_mask_BS: False for tokens to ignore. The loss is 0 if all tokens are ignored.
+        excluded_E: True for experts that cannot be selected, and do not count towards E. Their scores must be 0.
     """
     batch, length, num_experts = scores_BSE.shape
+    selectable = num_experts if excluded_E is None else (~excluded_E).sum()
     share_BSE = scores_BSE / scores_BSE.sum(dim=-1, keepdim=True).clamp(min=_SIGMOID_SUM_EPS)
     chosen_BE = assignments(index_BSK, num_experts, token_mask_BS).to(share_BSE.dtype)
     if token_mask_BS is None:
@@ -264,7 +299,7 @@ def balance_loss(scores_BSE: Tensor, index_BSK: Tensor, token_mask_BS: Tensor | 
         share_BSE = share_BSE * token_mask_BS[..., None]
         tokens_B = token_mask_BS.sum(1).to(share_BSE.dtype)
     # tokens * f * P, summed over experts, with f = chosen / tokens and P = share / tokens
-    loss_B = num_experts * (chosen_BE * share_BSE.sum(1)).sum(-1) / tokens_B.clamp(min=1)
+    loss_B = selectable * (chosen_BE * share_BSE.sum(1)).sum(-1) / tokens_B.clamp(min=1)
     return loss_B.sum() / tokens_B.sum().clamp(min=1)
 
 

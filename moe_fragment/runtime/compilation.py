@@ -24,14 +24,16 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.units import format_duration
 
 WARM_UP_STEPS = 3
-"""A process compiles only during this many steps. Later, a call that no graph fits runs eagerly."""
+"""A process compiles during this many steps. Later, a call that no graph fits runs eagerly."""
+REVIEW_STEPS = 20
+"""The warm-up is repeated if this many steps have had at least as many such calls, as after a change of batch size."""
 _CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 _COMPILING_RANKS = "moe_fragment/compiling_ranks"
 _POLL_S = 0.5
 
 
 class Compilation(Hooks):
-    """Compiles the regions of `model` during the first steps of this process.
+    """Compiles the regions of `model` during the first steps of this process, and again if their inputs change.
 
     `post_step` is collective over the cluster.
 
@@ -46,8 +48,9 @@ class Compilation(Hooks):
         self._steps = 0
         self._is_announced = False
         self._reported_failures: set[str] = set()
+        self._reported_graphs = 0
         self._cleanup = ExitStack()
-        self._warm_up_ended = threading.Event()
+        self._closed = threading.Event()
         # Only the first rank can report progress, and it may be idle while a later pipeline stage compiles.
         self._store = _cluster_store() if fabric.local_ranks > 1 else None
         if self._store is not None and fabric.local_rank == 0:
@@ -71,19 +74,28 @@ class Compilation(Hooks):
 
     def post_step(self, step: Step) -> None:
         # A cluster that is catching up runs only placeholder batches, for which nothing is compiled.
-        if not self.compiler.is_warming_up or self._fabric.cluster in self._fabric.catching_up:
+        if self._fabric.cluster in self._fabric.catching_up:
             return
-        self.compiler.compile_postponed()
         self._steps += 1
+        if self.compiler.is_warming_up:
+            self._finish_warm_up_step()
+        elif self._steps == REVIEW_STEPS:
+            self._steps = 0
+            missed_calls = max(self._fabric.cluster_gather(self.compiler.missed_calls))
+            self.compiler.missed_calls = 0
+            self.compiler.is_warming_up = missed_calls >= REVIEW_STEPS
+
+    def _finish_warm_up_step(self) -> None:
+        self.compiler.compile_postponed()
         reports: list[CompileReport] = self._fabric.cluster_gather(self.compiler.report)
         self._report_failures(reports)
         if self._steps == WARM_UP_STEPS:
+            self._steps = 0
             self.compiler.is_warming_up = False
-            self._warm_up_ended.set()
             self._report_graphs(reports)
 
     def close(self) -> None:
-        self._warm_up_ended.set()
+        self._closed.set()
         set_runner(None)
         self._cleanup.close()
 
@@ -98,10 +110,10 @@ class Compilation(Hooks):
 
     def _relay_progress(self, store: dist.Store) -> None:
         with suppress(RuntimeError):  # The store closes with the process group.
-            while not self._warm_up_ended.wait(_POLL_S):
+            while not self._closed.wait(_POLL_S):
                 if store.add(_COMPILING_RANKS, 0):
                     with self._fabric.busy(self._limit_s):
-                        while store.add(_COMPILING_RANKS, 0) and not self._warm_up_ended.wait(_POLL_S):
+                        while store.add(_COMPILING_RANKS, 0) and not self._closed.wait(_POLL_S):
                             pass
 
     def _report_failures(self, reports: Sequence[CompileReport]) -> None:
@@ -122,7 +134,8 @@ class Compilation(Hooks):
         graphs = max(sum(report.graphs.values()) for report in reports)
         names = sorted({name for report in reports for name in report.graphs})
         seconds = max(report.seconds for report in reports)
-        if graphs:
+        if graphs > self._reported_graphs:
+            self._reported_graphs = graphs
             message = (
                 f"compiled {graphs} graphs in {format_duration(seconds)}, and checked them against eager mode"
             )

@@ -75,6 +75,10 @@ class Documents:
         left_padding_BS = is_token_BS.cumsum(1) == 0
         return Documents(_lengths(restarts), device, left_padding_BS if left_padding_BS.any() else None)
 
+    def are_rows(self, rows: int) -> bool:
+        """Return whether each row of a batch is one document, so that attention only has to be causal."""
+        return len(self.lengths) == rows and self.left_padding_BS is None
+
     @cached_property
     def host_cu_seq_lens(self) -> Tensor:
         """The `offsets` as int32 on the host."""

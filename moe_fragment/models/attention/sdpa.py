@@ -15,6 +15,8 @@ from torch import Tensor
 from moe_fragment.models.attention.documents import Documents
 from moe_fragment.models.attention.scores import ScoreOptions
 
+_LARGEST_FUSED_HEAD = 128
+
 
 def unpadded_sdpa(inputs: Sequence[Tensor], lengths: Sequence[int], options: ScoreOptions) -> Tensor:
     """Call SDPA once per run of equally long documents. `inputs` are query [T, H, D], key and value [T, G, D]."""
@@ -41,17 +43,28 @@ def bucketed_sdpa(inputs: Sequence[Tensor], documents: Documents, options: Score
 
 def _batched_sdpa(inputs: Sequence[Tensor], shape_NS: tuple[int, int], options: ScoreOptions) -> Tensor:
     query, key, value = (tensor.unflatten(0, shape_NS).transpose(1, 2) for tensor in inputs)
-    repeats = query.shape[1] // key.shape[1]
-    if repeats > 1 and query.is_cuda:  # with grouped heads, SDPA would skip its memory-efficient kernel
-        key = key.repeat_interleave(repeats, dim=1)
-        value = value.repeat_interleave(repeats, dim=1)
+    return causal_sdpa(query, key, value, options).flatten(0, 1)
+
+
+def causal_sdpa(query_NHSD: Tensor, key_NGSD: Tensor, value_NGSD: Tensor, options: ScoreOptions) -> Tensor:
+    """Return causal attention within each of N rows, as [N, S, H, D]."""
+    repeats = query_NHSD.shape[1] // key_NGSD.shape[1]
+    if repeats > 1 and query_NHSD.is_cuda and not _has_fused_groups(value_NGSD):
+        key_NGSD = key_NGSD.repeat_interleave(repeats, dim=1)
+        value_NGSD = value_NGSD.repeat_interleave(repeats, dim=1)
     out_NHSD = F.scaled_dot_product_attention(
-        query,
-        key,
-        value,
+        query_NHSD,
+        key_NGSD,
+        value_NGSD,
         dropout_p=options.dropout,
         is_causal=True,
         scale=options.scale,
-        enable_gqa=key.shape[1] != query.shape[1],
+        enable_gqa=key_NGSD.shape[1] != query_NHSD.shape[1],
     )
-    return out_NHSD.transpose(1, 2).flatten(0, 1)
+    return out_NHSD.transpose(1, 2)
+
+
+def _has_fused_groups(value_NGSD: Tensor) -> bool:
+    """Return whether a fused GPU kernel takes grouped heads. SDPA's memory-efficient kernel does not."""
+    is_supported = value_NGSD.dtype.itemsize == 2 and value_NGSD.shape[-1] <= _LARGEST_FUSED_HEAD
+    return is_supported and not torch.version.hip and torch.cuda.get_device_capability(value_NGSD.device)[0] >= 8
