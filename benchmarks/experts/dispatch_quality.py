@@ -17,7 +17,6 @@ from benchmarks.fleet import Rank, Wiring, answer, command_line, say, start, tab
 from moe_fragment import Recipe, fragment, place_experts
 from moe_fragment.data.corpus import TEXT, prose_documents
 from moe_fragment.data.tokenizer import load_tokenizer
-from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.token_dropping import EDGES, TokenDropper
 from moe_fragment.fabric import OK
 from moe_fragment.models.materialize import AdaptedWeights, materialize
@@ -57,7 +56,7 @@ def measure(rank: Rank, step: int, rows: str, threshold: float) -> dict[str, Any
     """Return this cluster's token losses, gradients, bytes sent and histogram of remote routing weights."""
     model, dropping, text = (rank.keep[key] for key in ("model", "dropping", "text"))
     for layer in model.fragmented.layers:
-        getattr(layer.module, ATTRIBUTE).formats = ROW_LEVELS[rows]
+        layer.module.dispatcher.formats = ROW_LEVELS[rows]
     dropping.set_thresholds([threshold * (cluster != rank.cluster) for cluster in range(2)])
     model.zero_grad()
     rank.fabric.meter.drain()

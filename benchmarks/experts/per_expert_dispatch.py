@@ -16,7 +16,7 @@ import torch
 
 from moe_fragment.codecs import RowLayout
 from moe_fragment.experts import LayerPlacement
-from moe_fragment.experts.interface import experts
+from moe_fragment.experts.kernels import run_experts
 from moe_fragment.fabric import Fabric, Transfer
 
 
@@ -100,9 +100,9 @@ def experts_forward(
         arrived=lambda packed: vectors.unpack(packed, hidden_TD.device)[0],
     )
     ticket = _Start.apply(hidden_TD.index_select(0, token_P), dispatch)
-    local_TD = experts(module, hidden_TD, tables.slot_E[ids_TK], weights_TK)
+    local_TD = run_experts(module, hidden_TD, tables.slot_E[ids_TK], weights_TK)
     rows_MD = _Wait.apply(ticket, dispatch)
     ones_M1 = torch.ones(len(rows_MD), 1, dtype=weights_TK.dtype)
-    outputs_MD = experts(module, rows_MD, tables.slot_E[held["ids_M1"].long()], ones_M1)
+    outputs_MD = run_experts(module, rows_MD, tables.slot_E[held["ids_M1"].long()], ones_M1)
     back_PD = _Wait.apply(_Start.apply(outputs_MD, combine), combine)
     return local_TD.index_add(0, token_P, back_PD * weights_TK.reshape(-1, 1)[remote_P])

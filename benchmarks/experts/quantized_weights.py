@@ -17,7 +17,7 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import Qwen3MoeConfig, Qwe
 from benchmarks import fleet
 from moe_fragment.codecs.scaled_weights import unpack_scaled
 from moe_fragment.codecs.weight_quantization import quantize
-from moe_fragment.experts.interface import experts
+from moe_fragment.experts.kernels import run_experts
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS
 from moe_fragment.wire_formats.blocks import MXFP4, BlockFormat, ScaledFormat, WeightFormat
@@ -67,7 +67,7 @@ def relative_times(layers: dict[str, Any], tokens: int, repeats: int) -> dict[st
 
     def measure_s(module: Any) -> float:
         start_s = time.process_time()
-        experts(module, hidden, selected, weights).sum().backward()
+        run_experts(module, hidden, selected, weights).sum().backward()
         return time.process_time() - start_s
 
     rounds = [{name: measure_s(module) for name, module in layers.items()} for _ in range(repeats)]

@@ -9,8 +9,9 @@ from typing import Any
 import torch
 
 from moe_fragment.backends.gpu_kernel import choose_gpu_kernel, load_triton_kernel
+from moe_fragment.experts.activations import activation_name
 from moe_fragment.experts.frozen import has_frozen_weights
-from moe_fragment.experts.kernels import ExpertKernel
+from moe_fragment.experts.kernels import ExpertKernel, GroupedKernel, TransformersKernel
 from moe_fragment.models.fsdp_support import compute_dtype
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.experts import ExpertsConfig
@@ -52,7 +53,8 @@ def select_kernel(
     elif device.type != "cuda":
         return
     else:
-        kernel, message = choose_gpu_kernel(modules, device, dtype, allows_triton=config.kernel == "auto")
+        matmul, message = choose_gpu_kernel(modules, device, dtype, allows_triton=config.kernel == "auto")
+        kernel = GroupedKernel(matmul)
         if message:
             log(message)
     for module in modules:
@@ -62,12 +64,13 @@ def select_kernel(
 def _load_kernel(name: str, modules: Sequence[Any], device: torch.device, dtype: torch.dtype) -> ExpertKernel:
     kernel: ExpertKernel | str
     if name == "triton":
-        kernel = load_triton_kernel(device, dtype)
+        matmul = load_triton_kernel(device, dtype)
+        kernel = matmul if isinstance(matmul, str) else GroupedKernel(matmul)
     else:
         error = _model_error(name, [module for module in modules if module.num_experts], dtype)
         if name == "sonicmoe":
             error = error or _sonicmoe_load_error()
-        kernel = error or ExpertKernel(name)
+        kernel = error or TransformersKernel(name)
     if isinstance(kernel, str):
         raise KernelError(
             f"experts.kernel: cannot use {name} on {device.type}: {kernel.removesuffix('.')}; "
@@ -97,19 +100,13 @@ def check_kernel(name: str, modules: Sequence[Any], cluster: Cluster, dtype: tor
 
 def _model_error(name: str, modules: Sequence[Any], dtype: torch.dtype) -> str | None:
     """Return why the transformers experts implementation `name` cannot train `modules`, or None if it can."""
-    from transformers.integrations import moe, sonicmoe
-
     if modules and all(map(has_frozen_weights, modules)):
         return "it does not support frozen experts or LoRA"
     if name != "sonicmoe":
         return None
     for module in modules:
         # sonicmoe has the activation built in, and would silently ignore a model's own gating function.
-        if (
-            not module.has_gate
-            or type(module)._apply_gate is not moe._default_apply_gate
-            or getattr(module.config, "hidden_act", None) not in sonicmoe.ACT_MAP
-        ):
+        if activation_name(module) is None:
             return f"it does not support the activation function of {type(module).__name__}"
     return f"it needs 16-bit weights, got {dtype}" if dtype.itemsize > 2 else None
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from moe_fragment.experts.kernels import ExpertKernel
+from moe_fragment.experts.grouped_matmul import MatmulKernel
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.models.fsdp_support import compute_dtype
 
@@ -26,34 +26,34 @@ _UNFUSED = "experts run one matmul per expert and wait for the GPU before each g
 
 def choose_gpu_kernel(
     modules: Sequence[Any], device: torch.device, dtype: torch.dtype, *, allows_triton: bool = True
-) -> tuple[ExpertKernel, str | None]:
+) -> tuple[MatmulKernel, str | None]:
     """Return the kernel for the experts `modules`, and a message for the run log if there is something to say."""
     is_fused = _is_fused_in_torch(modules, device, dtype)
-    triton: ExpertKernel | str | None = _find_triton_obstacle(device, dtype)
+    triton: MatmulKernel | str | None = _find_triton_obstacle(device, dtype)
     if triton is None:
         triton = (
             load_triton_kernel(device, dtype)
             if allows_triton
             else "experts.kernel is grouped_mm; set it to auto"
         )
-    if isinstance(triton, ExpertKernel):
+    if isinstance(triton, MatmulKernel):
         if is_fused:  # frozen replicas may be quantized even if these modules are not
-            return ExpertKernel(matmul_into=triton.matmul_into), None
+            return MatmulKernel(matmul_into=triton.matmul_into), None
         return triton, "experts use the triton kernel"
     if not is_fused:
-        return ExpertKernel(), f"{_UNFUSED}: {triton}"
+        return MatmulKernel(), f"{_UNFUSED}: {triton}"
     if any(isinstance(module.down_proj, QuantizedWeight) for module in modules):
         return (
-            ExpertKernel(),
+            MatmulKernel(),
             f"large layers of quantized experts wait for the GPU before each matmul: {triton}",
         )
-    return ExpertKernel(), None
+    return MatmulKernel(), None
 
 
-def load_triton_kernel(device: torch.device, dtype: torch.dtype) -> ExpertKernel | str:
+def load_triton_kernel(device: torch.device, dtype: torch.dtype) -> MatmulKernel | str:
     """Return the Triton kernel if it passes a trial on `device`, and otherwise the reason."""
     try:
-        kernel: ExpertKernel = importlib.import_module("moe_fragment.experts.triton_matmul").KERNEL
+        kernel: MatmulKernel = importlib.import_module("moe_fragment.experts.triton_matmul").KERNEL
         is_correct = _passes_trial(kernel, device, dtype)
     except Exception as error:  # the type depends on what is missing: Triton, a C compiler or a driver
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
@@ -84,20 +84,31 @@ def _find_triton_obstacle(device: torch.device, dtype: torch.dtype) -> str | Non
     return None
 
 
-def _passes_trial(kernel: ExpertKernel, device: torch.device, dtype: torch.dtype) -> bool:
+def _passes_trial(kernel: MatmulKernel, device: torch.device, dtype: torch.dtype) -> bool:
     """Compare a matmul and both its gradients with torch's on the host. Small integers make all results exact."""
-    counts_E = torch.tensor([150, 0, 234])
     generator = torch.Generator().manual_seed(0)
-    x_PI, weight_EIO, grad_PO = (
+    on_host = [
         torch.randint(-1, 2, shape, generator=generator, dtype=torch.float32, device="cpu")
         for shape in ((384, 192), (3, 192, 192), (384, 192))
-    )
-    with torch.enable_grad():
-        on_host = (x_PI.requires_grad_(), weight_EIO.requires_grad_())
-        on_device = [tensor.detach().to(device, dtype).requires_grad_() for tensor in on_host]
-        parts = zip(x_PI.split(counts_E.tolist()), weight_EIO, strict=True)
-        expected_PO = torch.cat([rows @ matrix for rows, matrix in parts])
-        actual_PO = kernel.matmul(on_device[0], on_device[1], counts_E.cumsum(0).to(device, torch.int32))
-    expected = (expected_PO, *torch.autograd.grad(expected_PO, on_host, grad_PO))
-    actual = (actual_PO, *torch.autograd.grad(actual_PO, on_device, grad_PO.to(device, dtype)))
+    ]
+    ends_E = torch.tensor([150, 150, 384], dtype=torch.int32, device="cpu")
+    expected = linear_products(MatmulKernel(), ends_E, *on_host)
+    actual = linear_products(kernel, ends_E.to(device), *(tensor.to(device, dtype) for tensor in on_host))
     return all(torch.equal(one.float().cpu(), other) for one, other in zip(actual, expected, strict=True))
+
+
+def linear_products(
+    kernel: MatmulKernel, ends_E: torch.Tensor, *operands: torch.Tensor
+) -> tuple[torch.Tensor, ...]:
+    """Return a linear layer's output, its input's gradient, and its weight's gradient alone and added to ones.
+
+    The operands are the input [P, I], the weight [E, O, I] and the output's gradient [P, O].
+    """
+    x_PI, weight_EOI, grad_PO = operands
+    total_EOI = torch.ones_like(weight_EOI, dtype=torch.float32, memory_format=torch.contiguous_format)
+    return (
+        kernel.matmul(x_PI, weight_EOI.mT, ends_E),
+        kernel.matmul(grad_PO, weight_EOI, ends_E),
+        kernel.weight_gradient(grad_PO, x_PI, ends_E, None),
+        kernel.weight_gradient(grad_PO, x_PI, ends_E, total_EOI),
+    )

@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 
-from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.models.lora import disable_adapters
 from moe_fragment.models.selection_bias import NAMES as BIAS_NAMES
 from moe_fragment.models.token_rows import ROWS
@@ -91,7 +90,7 @@ class ReferenceModel:
         for name, initial in self._biases.items():
             yield self._model.get_buffer(name), initial
         for layer in self._model.fragmented.layers:
-            replicas = getattr(layer.module, ATTRIBUTE).replicas
+            replicas = layer.module.dispatcher.replicas
             if replicas is not None:
                 yield from replicas.initial_stacks()
 

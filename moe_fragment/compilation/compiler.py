@@ -28,6 +28,7 @@ from torch.utils._pytree import tree_leaves
 
 from moe_fragment.compilation.agreement import DisagreementError, check_agreement, copy_arguments
 from moe_fragment.compilation.region import NOT_COMPILED, Region, call
+from moe_fragment.compilation.saved_tensor_hooks import without_hooks
 
 log = logging.getLogger(__name__)
 
@@ -197,7 +198,7 @@ def _isolated(args: Sequence[Any]) -> Iterator[None]:
     """Hide the block from activation checkpointing and from the random generators, and silence the compiler."""
     device = next(arg.device for arg in args if isinstance(arg, Tensor))
     with (
-        torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor),
+        without_hooks(),
         torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type),
         torch._functorch.config.patch(donated_buffer=False),  # Donation would rule out `retain_graph`.
         torch._dynamo.config.patch(skip_fsdp_guards=False),  # One graph serves many modules.

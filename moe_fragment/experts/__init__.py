@@ -1,8 +1,16 @@
 """Expert parallelism across and within clusters: token dispatch, expert computation and combine."""
 
-from moe_fragment.experts.dispatcher import ExpertPath, LayerPlacement
+from moe_fragment.experts.cross_cluster import CrossClusterDispatcher
 from moe_fragment.experts.expert_parallel import ExpertParallel
 from moe_fragment.experts.interface import IMPLEMENTATION, register
+from moe_fragment.experts.layer_placement import LayerPlacement
 from moe_fragment.experts.statistics import ExpertStatistics
 
-__all__ = ["IMPLEMENTATION", "ExpertParallel", "ExpertPath", "ExpertStatistics", "LayerPlacement", "register"]
+__all__ = [
+    "IMPLEMENTATION",
+    "CrossClusterDispatcher",
+    "ExpertParallel",
+    "ExpertStatistics",
+    "LayerPlacement",
+    "register",
+]

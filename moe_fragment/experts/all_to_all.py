@@ -15,15 +15,20 @@ Hidden vectors may be quantized on the wire. Gradients pass straight through the
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 
 from moe_fragment.codecs import VectorLayout
+from moe_fragment.experts.counts import has_routing_cache, replay
 from moe_fragment.experts.forward_backward_overlap import current_overlap
 from moe_fragment.experts.permutation import add_rows
+from moe_fragment.experts.statistics import in_recompute
 from moe_fragment.fabric import Fabric, Route, Transfer
-from moe_fragment.settings.dispatch_quantization import RowFormats
+from moe_fragment.settings.dispatch_quantization import DISPATCH_FORMATS, RowFormats
 
 ID_DTYPE = torch.int16
 """The dtype of expert ids on the wire, which limits a layer to fewer than 32,768 experts."""
@@ -144,6 +149,71 @@ class Exchange:
             sent_C: The number of tokens that were sent to each cluster.
         """
         return _CombineWait.apply(ticket, local_TD, token_N, sent_C, self)
+
+
+class LayerExchanges:
+    """Creates the exchanges of one MoE layer, and finds the original of one that is recomputed.
+
+    Args:
+        where: Returns the name of the layer and the current micro-batch, for error messages.
+    """
+
+    def __init__(self, fabric: Fabric, where: Callable[[], str]) -> None:
+        self._fabric = fabric
+        self._where = where
+        self.keep_returned = False
+        """Whether a recomputation needs the experts' outputs, as the weight gradient of a latent projection does."""
+        self._unconsumed: list[weakref.ref[Exchange]] = []
+        """Exchanges that await backward, oldest first. Each lives as long as its autograd graph."""
+
+    def open(
+        self,
+        hidden_TD: torch.Tensor,
+        weights_TK: torch.Tensor,
+        formats: RowFormats = DISPATCH_FORMATS["none"],
+    ) -> Exchange:
+        """Return the exchange of one forward and backward pass, for tensors of these widths and dtypes."""
+        new = partial(
+            Exchange,
+            self._fabric,
+            width=hidden_TD.shape[1],
+            top_k=weights_TK.shape[1],
+            dtype=hidden_TD.dtype,
+            weights_dtype=weights_TK.dtype,
+            formats=formats,
+            where=self._where(),
+        )
+        if has_routing_cache():
+            original = replay(new)
+            original.keep_received = True
+            original.keep_returned = self.keep_returned
+            return new(repeats=original) if original.received is not None else original
+        if in_recompute():
+            return new(repeats=self._take_original())
+        exchange = new()
+        if torch.is_grad_enabled():
+            self._unconsumed = [reference for reference in self._unconsumed if _awaits_backward(reference())]
+            self._unconsumed.append(weakref.ref(exchange))
+        return exchange
+
+    def _take_original(self) -> Exchange | None:
+        """Find the exchange to repeat when a layer without a `RoutingCache` is recomputed.
+
+        Micro-batches run backward in the same order as forward, so it is the oldest one whose backward has not run.
+
+        Returns None under reentrant checkpointing. There the original forward builds no autograd graph, so no transfer
+        awaits backward.
+        """
+        for reference in self._unconsumed:
+            exchange = reference()
+            if exchange is not None and _awaits_backward(exchange):
+                exchange.is_consumed = True
+                return exchange
+        return None
+
+
+def _awaits_backward(exchange: Exchange | None) -> bool:
+    return exchange is not None and not exchange.is_consumed
 
 
 class _DispatchStart(torch.autograd.Function):

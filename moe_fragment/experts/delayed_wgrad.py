@@ -4,7 +4,7 @@ Half of an expert's backward is its weight gradient, which is not needed until t
 transfers start sooner and fills later waits: in backward, in the next forward, or for the trunk's all-reduce.
 
 The queue is first in, first out, so results do not depend on message timing. Only grouped matmuls are
-delayed; biases, and GPUs before Ampere, use plain autograd.
+delayed, and not the gradients of biases.
 
 The shape suffix E stands for experts.
 """
@@ -13,12 +13,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from itertools import pairwise
 from typing import NamedTuple
 
 import torch
 
-from moe_fragment.experts.kernels import WeightGradient, weight_gradient
+from moe_fragment.experts.grouped_matmul import WeightGradient
 
 MATMULS_PER_LAYER = 4
 """Grouped matmuls per layer and interleaved part: the up and down projections of local and of received tokens."""
@@ -35,7 +34,7 @@ class _Matmul(NamedTuple):
 
 
 class WgradQueue:
-    """Queue of the expert weight gradients that a rank has yet to compute.
+    """Queue of the expert weight gradients that a rank has yet to compute. Assign it to a module's `wgrad_queue`.
 
     Args:
         capacity: Maximum number of queued matmuls, each of which holds its input and output gradient. When the
@@ -54,9 +53,7 @@ class WgradQueue:
     @staticmethod
     def accepts(stack: torch.Tensor) -> bool:
         """Return whether the gradient of a stacked expert parameter can be delayed."""
-        has_kernel = not stack.is_cuda or torch.cuda.get_device_capability(stack.device) >= (8, 0)
-        is_matrix = isinstance(stack, torch.nn.Parameter) and stack.ndim == 3
-        return has_kernel and is_matrix and stack.dtype != torch.float64
+        return isinstance(stack, torch.nn.Parameter) and stack.ndim == 3 and stack.dtype != torch.float64
 
     def enqueue(
         self,
@@ -64,12 +61,10 @@ class WgradQueue:
         left: torch.Tensor,
         right: torch.Tensor,
         ends_E: torch.Tensor,
-        kernel: WeightGradient = weight_gradient,
+        kernel: WeightGradient,
     ) -> None:
         """Queue the gradient `left.T @ right` of each expert. `ends_E` holds the experts' cumulative row counts."""
-        self._queue.append(
-            _Matmul(parameter, left.to(parameter.dtype), right.to(parameter.dtype), ends_E, kernel)
-        )
+        self._queue.append(_Matmul(parameter, left, right, ends_E, kernel))
         if len(self._queue) > self._capacity:
             self.do_one()
 
@@ -77,13 +72,7 @@ class WgradQueue:
     def do_one(self) -> None:
         """Compute and accumulate the oldest queued weight gradient."""
         parameter, left, right, ends_E, kernel = self._queue.popleft()
-        total = self._total(parameter)
-        if left.device.type != "cpu" or left.dtype != total.dtype:
-            total.add_(kernel(left, right, ends_E))
-            return
-        # The CPU grouped matmul also loops, but allocates a new stack, which doubles the time for few rows.
-        for expert_grad, (first, end) in zip(total, pairwise([0, *ends_E.tolist()]), strict=True):
-            expert_grad.addmm_(left[first:end].T, right[first:end])
+        kernel(left, right, ends_E, self._total(parameter))
 
     def run_all(self) -> None:
         """Compute and accumulate all queued weight gradients."""

@@ -12,7 +12,7 @@ received.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate
 from typing import Any
@@ -21,13 +21,13 @@ import torch
 import torch.distributed as dist
 
 from moe_fragment.codecs import RowLayout
+from moe_fragment.experts.dispatcher import ClusterDispatcher, LocalDispatcher, RoutedTokens
+from moe_fragment.experts.grouped_mlp import PostponedOutputs
 from moe_fragment.experts.permutation import add_rows, group_rows, occurrences, wanted_rows
 from moe_fragment.fabric import WaitClock
 from moe_fragment.placement.policies import apportion
 
 SLOT_DTYPE = torch.int16
-Compute = Callable[[torch.Tensor, torch.Tensor, torch.Tensor, int], torch.Tensor]
-"""Runs a rank's experts: (rows [M, D], slots [M, K], weights [M, K], number of local pairs) -> outputs [M, D]."""
 
 
 class ExpertParallel:
@@ -65,17 +65,28 @@ class ExpertParallel:
         return tuple(experts[bounds[self.rank] : bounds[self.rank + 1]])
 
 
-class ParallelPath:
+def cluster_dispatcher(parallel: ExpertParallel | None, experts: int, clock: WaitClock) -> ClusterDispatcher:
+    """Return the dispatcher for `experts` experts that a cluster holds on every rank, or divides as `parallel` says."""
+    return (
+        LocalDispatcher(experts) if parallel is None else ExpertParallelDispatcher(parallel, experts, clock)
+    )
+
+
+class ExpertParallelDispatcher:
     """Sends the tokens of one MoE layer to the ranks of this cluster that hold their experts.
 
     The time spent waiting for other ranks is added to `clock`.
     """
 
+    needs_counts = True
+
     def __init__(self, parallel: ExpertParallel, experts: int, clock: WaitClock) -> None:
         self._parallel = parallel
         self._clock = clock
         self.ranks = len(parallel.shares)
+        self.num_counts = 2 * self.ranks
         counts = parallel.counts(experts)
+        self._local = LocalDispatcher(counts[parallel.rank])
         first = sum(counts[: parallel.rank])
         self._rank_S = torch.tensor(
             [rank for rank, count in enumerate(counts) for _ in range(count)] + [self.ranks]
@@ -89,34 +100,19 @@ class ParallelPath:
             self._tables[device] = self._rank_S.to(device), self._slot_S.to(device)
         return self._tables[device]
 
-    def counts(self, slots_TK: torch.Tensor) -> torch.Tensor:
+    def count(self, experts_TK: torch.Tensor) -> torch.Tensor:
         """Count the work that this rank's tokens create for each rank of the cluster.
 
-        `slots_TK` holds each token's selected experts, as indices into the cluster's experts. The result is int64 [2 *
-        ranks]. Its first half counts the tokens sent to each rank. Its second half counts the token-expert pairs that
-        each rank computes.
+        The first half of the result counts the tokens sent to each rank. The second half counts the token-expert pairs
+        that each rank computes.
         """
-        rank_TK = self._tables_on(slots_TK.device)[0][slots_TK]
+        rank_TK = self._tables_on(experts_TK.device)[0][experts_TK]
         rows_R = wanted_rows(rank_TK, self.ranks + 1, skip=self.ranks).sum(1)[: self.ranks]
         return torch.cat([rows_R, occurrences(rank_TK, self.ranks + 1)[: self.ranks]])
 
-    def __call__(
-        self,
-        hidden_TD: torch.Tensor,
-        slots_TK: torch.Tensor,
-        weights_TK: torch.Tensor,
-        compute: Compute,
-        counts: Sequence[int],
-    ) -> torch.Tensor:
-        """Run this cluster's experts and return the weighted sum of their outputs for each token.
-
-        All ranks of the cluster must call this together. The result has the shape of `hidden_TD`.
-
-        Args:
-            slots_TK: each token's selected experts, as indices into the cluster's experts.
-            compute: the function that runs this rank's experts.
-            counts: the result of `self.counts(slots_TK)`.
-        """
+    def __call__(self, module: Any, tokens: RoutedTokens, postponed: PostponedOutputs) -> torch.Tensor:
+        hidden_TD, slots_TK, weights_TK, counts = tokens
+        assert counts is not None
         rank_S, slot_S = self._tables_on(slots_TK.device)
         rank_TK = rank_S[slots_TK]
         wanted_RT = wanted_rows(rank_TK, self.ranks + 1, skip=self.ranks)
@@ -129,7 +125,10 @@ class ParallelPath:
             slots_NK,
             splits,
         )
-        sums_MD = compute(rows_MD, slot_S[slots_MK.long()], weights_MK, splits.pairs)
+        received = RoutedTokens(rows_MD, slot_S[slots_MK.long()], weights_MK, [splits.pairs])
+        outputs = PostponedOutputs()  # The all-to-all needs them now.
+        sums_MD = self._local(module, received, outputs)
+        outputs.compute()
         return _CombineRows.apply(sums_MD, len(hidden_TD), splits)
 
 

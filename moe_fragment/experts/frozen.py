@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from moe_fragment.experts.kernels import ExpertKernel
+from moe_fragment.experts.grouped_matmul import MatmulKernel
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
@@ -44,7 +44,7 @@ def frozen_mm(
     x_PI: torch.Tensor,
     weight: torch.Tensor | QuantizedWeight,
     ends_E: torch.Tensor,
-    kernel: ExpertKernel,
+    kernel: MatmulKernel,
     *,
     transpose: bool,
 ) -> torch.Tensor:
@@ -57,7 +57,7 @@ def frozen_mm(
         return weight.matmul(x_PI, ends_E, kernel.matmul, transpose=transpose, matmul_into=kernel.matmul_into)
     weight_EIO = weight.mT if transpose else weight
     if weight_EIO.dtype == x_PI.dtype or not x_PI.is_cpu:
-        return kernel.matmul(x_PI, weight_EIO.to(x_PI.dtype), ends_E)
+        return kernel.apply(x_PI, weight_EIO.to(x_PI.dtype), ends_E)
     # One expert at a time, so that the upcast weight is still in the cache when it is multiplied.
     y_PO = x_PI.new_empty(len(x_PI), weight_EIO.shape[2])
     _, rows, columns = weight.shape

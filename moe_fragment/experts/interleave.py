@@ -13,15 +13,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
-import torch
 from greenlet import greenlet
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
+from moe_fragment.compilation.saved_tensor_hooks import count_hooks, without_hooks
 from moe_fragment.experts.forward_backward_overlap import current_overlap
-
-Hooks = tuple[Any, Any]
 
 
 @dataclass(frozen=True)
@@ -66,9 +63,7 @@ def run_interleaved[T](parts: Sequence[Callable[[], T]], on_switch: Callable[[in
         on_switch(0)
         return [parts[0]()]
     results: dict[int, T] = {}
-    hooks = _pop_hooks()
-    _push_hooks(hooks)
-    scheduler = _Scheduler(greenlet.getcurrent(), len(_get_current_dispatch_mode_stack()), len(hooks))
+    scheduler = _Scheduler(greenlet.getcurrent(), len(_get_current_dispatch_mode_stack()), count_hooks())
 
     def run(index: int) -> None:
         _scheduler.set(scheduler)
@@ -101,26 +96,9 @@ def _suspend_checkpointing(scheduler: _Scheduler) -> Iterator[None]:
     modes = _get_current_dispatch_mode_stack()[scheduler.modes :]
     for mode in reversed(modes):
         mode.__exit__(None, None, None)
-    hooks = _pop_hooks()
-    _push_hooks(hooks[: scheduler.hooks])
     try:
-        yield
+        with without_hooks(keep=scheduler.hooks):
+            yield
     finally:
-        _push_hooks(hooks[scheduler.hooks :])
         for mode in modes:
             mode.__enter__()
-
-
-def _pop_hooks() -> list[Hooks]:
-    """Pop all of the thread's saved-tensor hooks and return them, innermost last."""
-    hooks: list[Hooks] = []
-    autograd: Any = torch._C._autograd  # The stubs omit that the top hook may be None.
-    while (innermost := autograd._top_saved_tensors_default_hooks(False)) is not None:
-        autograd._pop_saved_tensors_default_hooks()
-        hooks.insert(0, innermost)
-    return hooks
-
-
-def _push_hooks(hooks: Sequence[Hooks]) -> None:
-    for pack, unpack in hooks:
-        torch._C._autograd._push_saved_tensors_default_hooks(pack, unpack)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -45,10 +45,11 @@ class Chunk:
 
 def sort_pairs(slots_TK: torch.Tensor, experts: int, count: int | None) -> Pairs:
     """Return the pairs whose slot is below `experts`. `count` is their number, or None to pad them to T * K rows."""
-    slot_P, position_P = slots_TK.flatten().sort(stable=True)
+    # A radix sort takes a pass for each byte of its keys.
+    slot_P, position_P = slots_TK.flatten().int().sort(stable=True)
     slot_P = slot_P[:count]
     position_P = position_P[:count]
-    slots_E = torch.arange(experts, device=slots_TK.device)
+    slots_E = torch.arange(experts, dtype=torch.int32, device=slots_TK.device)
     ends_E = torch.searchsorted(slot_P, slots_E, right=True, out_int32=True)
     is_padding_P1 = (slot_P == experts).unsqueeze(1) if count is None else None
     token_P = position_P // slots_TK.shape[1]
@@ -115,9 +116,21 @@ def sum_chunks(results: Iterable[tuple[Chunk, torch.Tensor]], like_TD: torch.Ten
     return like_TD.new_zeros(like_TD.shape) if total_TD is None else total_TD.to(like_TD.dtype)
 
 
-def sum_by_token(rows_PD: torch.Tensor, pairs: Pairs) -> torch.Tensor:
-    """Return the differentiable sum of each token's rows, [T, D]. `pairs` must have no padding."""
-    return _SumByToken.apply(rows_PD, pairs)
+def gather_and_sum(
+    rows_PD: torch.Tensor, pairs: Pairs, like_TK: torch.Tensor, dtype: torch.dtype
+) -> torch.Tensor:
+    """Sum rows without padding by token, in a form that the compiler fuses into one kernel."""
+    if not torch.compiler.is_dynamo_compiling():
+        return _sum_rows(rows_PD.to(dtype), pairs)
+    device = rows_PD.device
+    rows = torch.arange(rows_PD.shape[0], device=device)
+    row_TK = torch.full((like_TK.numel(),), -1, device=device).scatter(0, pairs.position_P, rows)
+    exact = torch.promote_types(dtype, torch.float32)
+    terms = [
+        rows_PD[row_T.clamp(min=0)].to(exact).where(row_T.unsqueeze(1) >= 0, 0)
+        for row_T in row_TK.view(like_TK.shape).unbind(1)
+    ]
+    return sum(terms[1:], terms[0]).to(dtype)
 
 
 def _sum_rows(rows_PD: torch.Tensor, pairs: Pairs) -> torch.Tensor:
@@ -135,16 +148,3 @@ def _sum_rows(rows_PD: torch.Tensor, pairs: Pairs) -> torch.Tensor:
     if rows_PD.is_cpu and rows_PD.dtype == torch.bfloat16:  # this kernel rounds differently from `sum`
         return torch.cat([add(columns.float()) for columns in rows_PD.split(128, dim=1)], dim=1)
     return add(rows_PD)
-
-
-class _SumByToken(torch.autograd.Function):
-    """`embedding_bag` for rows that are each used once, so that backward is a gather and needs no sort."""
-
-    @staticmethod
-    def forward(ctx: Any, rows_PD: torch.Tensor, pairs: Pairs) -> torch.Tensor:
-        ctx.save_for_backward(pairs.token_P)
-        return _sum_rows(rows_PD, pairs)
-
-    @staticmethod
-    def backward(ctx: Any, grad_TD: torch.Tensor) -> Any:
-        return grad_TD.index_select(0, *ctx.saved_tensors), None

@@ -10,44 +10,54 @@ Shape suffixes: P token-expert pairs, E experts, I input features, O output feat
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
 
-from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.frozen import factor_names, frozen_mm, select_experts
-from moe_fragment.experts.kernels import ExpertKernel, kernel_of
+from moe_fragment.experts.grouped_matmul import MatmulKernel
 from moe_fragment.experts.pairs import Chunk
+from moe_fragment.experts.quantized_weight import QuantizedWeight
 
 _RANK_ALIGNMENT = 8
 """The LoRA rank is padded to a multiple of this, because grouped matmul needs 16-byte-aligned strides."""
 
 
+class Operands(NamedTuple):
+    """What the gradient of one stack is computed from: `left.T @ right` per expert, or for a bias the sum of `left`."""
+
+    projection: str
+    key: str
+    left: torch.Tensor
+    right: torch.Tensor | None
+
+
+Record = Callable[[Operands], None]
+
+
 @dataclass(frozen=True)
 class Projection:
-    """A linear layer for each expert. Its methods compute outside of autograd.
+    """A linear layer for each expert. Its methods compute outside of autograd, and have no side effects.
 
     Attributes:
+        name: The name of the weight in the experts module.
         stacks: The parameters, stacked by expert: "weight", and optionally "bias", "lora_A" and "lora_B".
-        trained: The keys of the stacks whose gradients `backward` computes.
-        delayed: The keys of the stacks whose gradients `backward` leaves to `queue`.
+        trained: The keys of the stacks that need a gradient.
         is_transposed: Whether the weight is stored as [E, I, O] instead of [E, O, I].
         scaling: The factor on the adapter's output, or 0 without an adapter.
     """
 
+    name: str
     stacks: dict[str, Any]
     trained: tuple[str, ...]
-    delayed: tuple[str, ...]
-    queue: WgradQueue | None
     is_transposed: bool
     scaling: float
-    kernel: ExpertKernel
-    _gradients: dict[str, torch.Tensor] = field(default_factory=dict, init=False)
+    kernel: MatmulKernel
 
     @staticmethod
-    def of(module: Any, name: str, queue: WgradQueue | None) -> Projection:
+    def of(module: Any, name: str, kernel: MatmulKernel) -> Projection:
         """Return the projection `name` of an experts module."""
         stacks = {"weight": getattr(module, name)}
         if module.has_bias:
@@ -60,28 +70,19 @@ class Projection:
                 b_EOR = F.pad(b_EOR, (0, padding))
             stacks["lora_A"] = a_ERI
             stacks["lora_B"] = b_EOR
-        trainable = [key for key, stack in stacks.items() if stack.requires_grad]
-        delayed = tuple(key for key in trainable if queue is not None and queue.accepts(stacks[key]))
-        trained = tuple(key for key in trainable if key not in delayed)
-        scaling = scalings.get(name, 0.0)
-        return Projection(stacks, trained, delayed, queue, module.is_transposed, scaling, kernel_of(module))
+        trained = tuple(key for key, stack in stacks.items() if stack.requires_grad)
+        return Projection(name, stacks, trained, module.is_transposed, scalings.get(name, 0.0), kernel)
 
-    @property
-    def is_frozen(self) -> bool:
-        """Whether no stack gets a gradient."""
-        return not self.trained and not self.delayed
+    def is_traceable(self, x: torch.Tensor) -> bool:
+        """Return whether a compiled graph can multiply inputs like `x`. Converting a weight takes a loop."""
+        weight = self.stacks["weight"]
+        return (
+            self.kernel.is_traceable and not isinstance(weight, QuantizedWeight) and weight.dtype == x.dtype
+        )
 
-    def trained_stacks(self) -> list[torch.Tensor]:
-        """Return the stacks whose gradients are passed to autograd."""
-        return [self.stacks[key] for key in self.trained]
-
-    def with_trained_stacks(self, stacks: Sequence[torch.Tensor | None]) -> Projection:
-        """Return a copy that has `stacks` in place of `trained_stacks()`, and no gradients yet."""
-        return replace(self, stacks=self.stacks | dict(zip(self.trained, stacks, strict=True)))
-
-    def gradients(self) -> list[torch.Tensor]:
-        """Return the gradients of `trained_stacks()`. They are zero for the experts that `backward` has not seen."""
-        return [self._gradient(key) for key in self.trained]
+    def with_stacks(self, keys: Sequence[str], stacks: Sequence[torch.Tensor | None]) -> Projection:
+        """Return a copy that has other stacks under `keys`."""
+        return replace(self, stacks=self.stacks | dict(zip(keys, stacks, strict=True)))
 
     def low_rank(self, x_PI: torch.Tensor, chunk: Chunk) -> torch.Tensor | None:
         """Return `scaling * x @ A.T`, [P, R], or None without an adapter."""
@@ -132,24 +133,17 @@ class Projection:
         inputs: Callable[[], torch.Tensor],
         low_rank_PR: torch.Tensor | None,
         chunk: Chunk,
+        record: Record,
     ) -> torch.Tensor:
-        """Record the gradients of the weight and the adapter, and return the gradient of the input, [P, I].
+        """Record the operands of the weight's and the adapter's gradients, and return the input's gradient, [P, I].
 
         `inputs` returns the layer's input. It is called only where a weight gradient needs that input.
         """
         if low_rank_PR is None:
-            return self._matmul_backward("weight", grad_PO, inputs, chunk)
-        grad_PR = self._matmul_backward("lora_B", grad_PO, lambda: low_rank_PR, chunk).mul_(self.scaling)
-        adapter_grad_PI = self._matmul_backward("lora_A", grad_PR, inputs, chunk)
-        return self._matmul_backward("weight", grad_PO, inputs, chunk).add_(adapter_grad_PI)
-
-    def bias_backward(self, grad_PO: torch.Tensor, chunk: Chunk) -> None:
-        """Record the gradient of the bias."""
-        experts = len(chunk.pairs.ends_E)
-        sums = grad_PO.new_zeros(experts + 1, grad_PO.shape[1])  # The last row takes the padding.
-        # Unlike `index_put_`, this variant does not wait for the device to check the range of the indices.
-        torch._index_put_impl_(sums, (chunk.pairs.slot_P,), grad_PO, accumulate=True, unsafe=True)
-        self._record("bias", sums[:experts], chunk)
+            return self._matmul_backward("weight", grad_PO, inputs, chunk, record)
+        grad_PR = self._matmul_backward("lora_B", grad_PO, lambda: low_rank_PR, chunk, record)
+        adapter_grad_PI = self._matmul_backward("lora_A", grad_PR.mul_(self.scaling), inputs, chunk, record)
+        return self._matmul_backward("weight", grad_PO, inputs, chunk, record).add_(adapter_grad_PI)
 
     def _is_input_major(self, key: str) -> bool:
         return key == "weight" and self.is_transposed
@@ -158,36 +152,20 @@ class Projection:
         """Multiply inputs, or output gradients if `backward` is set, by the matrices of their experts."""
         stack = select_experts(self.stacks[key], chunk.experts)
         transpose = self._is_input_major(key) == backward
-        if key == "weight" and key not in self.trained + self.delayed:
+        if key == "weight" and key not in self.trained:
             return frozen_mm(rows, stack, chunk.pairs.ends_E, self.kernel, transpose=transpose)
-        return self.kernel.matmul(rows, stack.mT if transpose else stack, chunk.pairs.ends_E)
+        return self.kernel.apply(rows, stack.mT if transpose else stack, chunk.pairs.ends_E)
 
     def _matmul_backward(
-        self, key: str, grad_PO: torch.Tensor, inputs: Callable[[], torch.Tensor], chunk: Chunk
+        self,
+        key: str,
+        grad_PO: torch.Tensor,
+        inputs: Callable[[], torch.Tensor],
+        chunk: Chunk,
+        record: Record,
     ) -> torch.Tensor:
-        ends_E = chunk.pairs.ends_E
-        if key in self.delayed:
-            assert self.queue is not None
-            operands = (inputs(), grad_PO) if self._is_input_major(key) else (grad_PO, inputs())
-            self.queue.enqueue(self.stacks[key], *operands, ends_E, self.kernel.weight_gradient)
-        if key not in self.trained:
-            return self._matmul(key, grad_PO, chunk, backward=True)
-        # Kernels offer their weight gradient only through autograd. The input gradient is `grad @ W`, and
-        # backpropagating `x` through that product gives `grad.T @ x`, so no matmul is repeated.
-        stack = select_experts(self.stacks[key], chunk.experts).detach().requires_grad_()
-        with torch.enable_grad():
-            grad_PI = self.kernel.matmul(grad_PO, stack.mT if self._is_input_major(key) else stack, ends_E)
-        (gradient,) = torch.autograd.grad(grad_PI, stack, inputs().to(grad_PI.dtype))
-        self._record(key, gradient, chunk)
-        return grad_PI.detach()
-
-    def _record(self, key: str, gradient: torch.Tensor, chunk: Chunk) -> None:
-        if chunk.experts is None:
-            self._gradients[key] = gradient
-        else:
-            self._gradient(key)[chunk.experts] = gradient
-
-    def _gradient(self, key: str) -> torch.Tensor:
-        if key not in self._gradients:
-            self._gradients[key] = torch.zeros_like(self.stacks[key])
-        return self._gradients[key]
+        if key in self.trained and self._is_input_major(key):
+            record(Operands(self.name, key, inputs(), grad_PO))
+        elif key in self.trained:
+            record(Operands(self.name, key, grad_PO, inputs()))
+        return self._matmul(key, grad_PO, chunk, backward=True)

@@ -14,7 +14,7 @@ from itertools import pairwise
 import torch
 
 from moe_fragment.codecs.weight_quantization import dequantize
-from moe_fragment.experts.kernels import GroupedMatmul, PieceMatmul
+from moe_fragment.experts.grouped_matmul import GroupedMatmul, PieceMatmul
 from moe_fragment.wire_formats.blocks import WeightFormat, experts_per_piece
 
 

@@ -2,8 +2,6 @@
 
 Gradients flow through a replica to its input and routing weights, but its own weights get none. Replicas are not
 parameters of the model, so the optimizer, DeepSpeed and checkpoints never see them.
-
-Shape symbols in this module: T tokens, K experts per token.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ import torch
 
 from moe_fragment.codecs.staging import to_device
 from moe_fragment.codecs.weight_quantization import dequantize, quantize
-from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
+from moe_fragment.experts.expert_parallel import ExpertParallel, cluster_dispatcher
 from moe_fragment.experts.frozen import PROJECTIONS
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.fabric import WaitClock
@@ -87,7 +85,7 @@ class LayerReplicas:
         self.experts, self._specs = tuple(experts), specs
         self.held = self.experts if parallel is None else parallel.own(experts)
         """Global ids of the replicas on this rank."""
-        self.local_path = None if parallel is None else ParallelPath(parallel, len(experts), clock)
+        self.dispatcher = cluster_dispatcher(parallel, len(experts), clock)
         self.module = object.__new__(type(module))  # `copy.copy` fails after `fully_shard(module)`
         """An experts module whose weights are this rank's replicas."""
         vars(self.module).update(vars(module))
@@ -146,16 +144,3 @@ class LayerReplicas:
         Quantized weights stay quantized. The result can be passed back to `write`.
         """
         return self._stacks[attribute][self.held.index(expert)].to("cpu", copy=True)
-
-    def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """Count the work for this layer's read-only copies of other clusters' experts.
-
-        `slots_TK` holds each token's selected experts, as indices into `self.experts`.
-
-        If one rank holds all copies, the result has one element: the number of (token, expert) pairs to compute. If the
-        copies are sharded over R ranks, the result has 2R elements. The first R count the tokens to send to each rank.
-        The last R count the pairs that each rank computes.
-        """
-        if self.local_path is not None:
-            return self.local_path.counts(slots_TK)
-        return (slots_TK < len(self.experts)).sum().view(1)

@@ -12,15 +12,12 @@ the right operand. Inside a kernel, they stand for one tile of that dimension.
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 import triton
 import triton.language as tl
 from torch import Tensor
-from torch.autograd.function import once_differentiable
 
-from moe_fragment.experts.kernels import ExpertKernel
+from moe_fragment.experts.grouped_matmul import MatmulKernel
 
 _LARGEST_TILE = 128
 _SMALLEST_TILE = 16
@@ -94,8 +91,9 @@ def _weight_gradient_kernel(  # type: ignore[no-untyped-def]
     TILE_P: tl.constexpr,
     TILE_L: tl.constexpr,
     TILE_R: tl.constexpr,
+    ACCUMULATES: tl.constexpr,
 ):
-    """Compute one tile of one expert's `left.T @ right`."""
+    """Compute one tile of one expert's `left.T @ right`, and store it or add it to the gradient."""
     expert = tl.program_id(1)
     left_features_L = tl.program_id(0) // tl.cdiv(RIGHT, TILE_R) * TILE_L + tl.arange(0, TILE_L)
     right_features_R = tl.program_id(0) % tl.cdiv(RIGHT, TILE_R) * TILE_R + tl.arange(0, TILE_R)
@@ -118,11 +116,13 @@ def _weight_gradient_kernel(  # type: ignore[no-untyped-def]
         right_pointers_PR += TILE_P * RIGHT
     matrix = gradient + expert.to(tl.int64) * LEFT * RIGHT
     pointers_LR = matrix + left_features_L[:, None] * RIGHT + right_features_R[None, :]
+    if ACCUMULATES:
+        total_LR += tl.load(pointers_LR, mask=is_left_L1 & is_right_1R, other=0.0)
     tl.store(pointers_LR, total_LR.to(gradient.dtype.element_ty), mask=is_left_L1 & is_right_1R)
 
 
 def matmul_into(y_PO: Tensor, x_PI: Tensor, weight_EIO: Tensor, ends_E: Tensor, first: int) -> None:
-    """Compute the rows of the experts from `first` on whose matrices `weight_EIO` holds. See `kernels.PieceMatmul`."""
+    """Compute the rows of the experts from `first` on whose matrices `weight_EIO` holds. See `PieceMatmul`."""
     assert y_PO.is_contiguous(), "the kernel writes rows that follow each other"
     experts, inputs, outputs = weight_EIO.shape
     pairs = len(x_PI)
@@ -150,13 +150,14 @@ def matmul_into(y_PO: Tensor, x_PI: Tensor, weight_EIO: Tensor, ends_E: Tensor, 
     )
 
 
-def weight_gradient(left_PL: Tensor, right_PR: Tensor, ends_E: Tensor) -> Tensor:
-    """Return `left.T @ right` over each expert's rows, [E, L, R]."""
+def weight_gradient(left_PL: Tensor, right_PR: Tensor, ends_E: Tensor, total_ELR: Tensor | None) -> Tensor:
+    """Compute `grouped_matmul.weight_gradient` in one launch."""
     shape = (len(ends_E), left_PL.shape[1], right_PR.shape[1])
     if not len(left_PL) or not len(ends_E):
-        return left_PL.new_zeros(shape)
+        return left_PL.new_zeros(shape) if total_ELR is None else total_ELR
     experts, left, right = shape
-    gradient_ELR = left_PL.new_empty(shape)
+    gradient_ELR = left_PL.new_empty(shape) if total_ELR is None else total_ELR
+    assert gradient_ELR.is_contiguous(), "the kernel writes matrices that follow each other"
     tile_l = _tile(left, _LARGEST_TILE)
     tile_r = _tile(right, _LARGEST_TILE)
     _weight_gradient_kernel[(triton.cdiv(left, tile_l) * triton.cdiv(right, tile_r), experts)](
@@ -169,42 +170,20 @@ def weight_gradient(left_PL: Tensor, right_PR: Tensor, ends_E: Tensor) -> Tensor
         TILE_P=_REDUCTION_TILE_BYTES // left_PL.itemsize,
         TILE_L=tile_l,
         TILE_R=tile_r,
+        ACCUMULATES=total_ELR is not None,
         **_launch_options(tile_l * tile_r),
     )
     return gradient_ELR
 
 
 def grouped_mm(x_PI: Tensor, weight_EIO: Tensor, ends_E: Tensor) -> Tensor:
-    """Compute `kernels.grouped_mm` in one launch, and each of its gradients in one more."""
-    y_PO: Tensor = _GroupedMatmul.apply(x_PI.to(weight_EIO.dtype), weight_EIO, ends_E)
+    """Compute `grouped_matmul.grouped_mm` in one launch."""
+    y_PO = weight_EIO.new_empty(len(x_PI), weight_EIO.shape[2])
+    matmul_into(y_PO, x_PI.to(weight_EIO.dtype), weight_EIO, ends_E, 0)
     return y_PO
 
 
-KERNEL = ExpertKernel(None, grouped_mm, weight_gradient, matmul_into)
-
-
-class _GroupedMatmul(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x_PI: Tensor, weight_EIO: Tensor, ends_E: Tensor) -> Tensor:
-        ctx.save_for_backward(x_PI, weight_EIO, ends_E)
-        return _matmul(x_PI, weight_EIO, ends_E)
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, grad_PO: Tensor) -> Any:
-        x_PI, weight_EIO, ends_E = ctx.saved_tensors
-        grad_PI = _matmul(grad_PO, weight_EIO.mT, ends_E) if ctx.needs_input_grad[0] else None
-        if not ctx.needs_input_grad[1]:
-            return grad_PI, None, None
-        if weight_EIO.stride(1) == 1:  # a transposed view, whose parameter then gets a contiguous gradient
-            return grad_PI, weight_gradient(grad_PO, x_PI, ends_E).mT, None
-        return grad_PI, weight_gradient(x_PI, grad_PO, ends_E), None
-
-
-def _matmul(x_PI: Tensor, weight_EIO: Tensor, ends_E: Tensor) -> Tensor:
-    y_PO = x_PI.new_empty(len(x_PI), weight_EIO.shape[2])
-    matmul_into(y_PO, x_PI, weight_EIO, ends_E, 0)
-    return y_PO
+KERNEL = MatmulKernel(grouped_mm, weight_gradient, matmul_into, source=__name__)
 
 
 def _tile(size: int, largest: int) -> int:

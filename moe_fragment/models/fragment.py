@@ -14,13 +14,12 @@ from torch import nn
 
 from moe_fragment.experts import (
     IMPLEMENTATION,
+    CrossClusterDispatcher,
     ExpertParallel,
-    ExpertPath,
     ExpertStatistics,
     LayerPlacement,
     register,
 )
-from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.shared_overlap import SHARED_LAST, overlap_shared_experts
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.attention.decoder import use_document_attention
@@ -116,7 +115,7 @@ def fragment(
                 setattr(layer.module, attribute, kept)
         layer.module.num_experts = len(experts)
         tables = LayerPlacement.of(placement, layer.index, fabric.cluster, fabric.near)
-        path = ExpertPath(
+        dispatcher = CrossClusterDispatcher(
             fabric,
             tables,
             index=layer.index,
@@ -125,9 +124,9 @@ def fragment(
             parallel=parallel,
             formats=rows,
         )
-        path.force_backward = parallel is not None or not all(placement.layers[layer.index])
-        path.is_latent = getattr(layer.module.config, "moe_latent_size", None) is not None
-        setattr(layer.module, ATTRIBUTE, path)
+        dispatcher.force_backward = parallel is not None or not all(placement.layers[layer.index])
+        dispatcher.exchanges.keep_returned = getattr(layer.module.config, "moe_latent_size", None) is not None
+        layer.module.dispatcher = dispatcher
         guard_experts(model, layer.name)
         if model.config.model_type in SHARED_LAST:
             overlap_shared_experts(model.get_submodule(layer.name.rpartition(".")[0]))

@@ -11,12 +11,11 @@ import torch
 from torch import nn
 
 from moe_fragment.experts import (
+    CrossClusterDispatcher,
     ExpertParallel,
-    ExpertPath,
     ExpertStatistics,
     LayerPlacement,
 )
-from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.experts.replicas import LayerReplicas
 from moe_fragment.experts.tensor_parallel import TensorParallel
@@ -60,9 +59,9 @@ class Fragmented:
     is_stage: bool = False
     """Whether the model is one stage of a pipeline."""
 
-    def paths(self) -> list[ExpertPath]:
+    def dispatchers(self) -> list[CrossClusterDispatcher]:
         """Return the token dispatcher of each of this rank's MoE layers."""
-        return [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
+        return [layer.module.dispatcher for layer in self.layers]
 
     def held(self, layer: ExpertLayer) -> tuple[int, ...]:
         """Return the global ids of this rank's experts in a layer, in the order in which they are stacked."""
@@ -150,7 +149,7 @@ class Fragmented:
         the token goes through fewer experts.
         """
         for position, layer in enumerate(self.layers):
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
+            dispatcher: CrossClusterDispatcher = layer.module.dispatcher
             router = self.routers[position] if self.routers else None
             held = self.placement.layers[layer.index]
             if (
@@ -158,9 +157,9 @@ class Fragmented:
                 or len(held[self.cluster]) < router.top_k
                 or any(splits_groups(experts, router.num_experts, router.n_group) for experts in held)
             ):
-                path.token_dropper = dropper
+                dispatcher.token_dropper = dropper
             else:
-                router.reroute = partial(path.reroute_low_value, dropper)
+                router.reroute = partial(dispatcher.reroute_low_value, dropper)
 
     def enable_weight_gather(self, groups: Groups) -> None:
         """During training, fetch the weights of other clusters' experts instead of sending tokens to them.
@@ -168,16 +167,16 @@ class Fragmented:
         Call this before `deepspeed.initialize`.
         """
         for layer in self.layers:
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
+            dispatcher: CrossClusterDispatcher = layer.module.dispatcher
             shapes = {attribute: parameter.shape[1:] for attribute, parameter in layer.stacked()}
-            path.weight_gather = WeightGather(
-                path.fabric,
+            dispatcher.weight_gather = WeightGather(
+                dispatcher.fabric,
                 self.placement,
                 self.held(layer),
                 shapes,
                 groups,
-                index=path.index,
-                expert_parallel=path.local_path is not None,
+                index=dispatcher.index,
+                expert_parallel=self.parallel is not None,
             )
 
     def set_locality_bias(self, bias: float) -> None:
@@ -203,11 +202,11 @@ class Fragmented:
         unavailable ones are skipped.
         """
         for layer in self.layers:
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
-            if path.present == present:
+            dispatcher: CrossClusterDispatcher = layer.module.dispatcher
+            if dispatcher.present == present:
                 return
-            path.present = present
-            self._build_tables(path)
+            dispatcher.present = present
+            self._build_tables(dispatcher)
         self.route_locally(self.routes_locally)
 
     def set_replicas(
@@ -227,17 +226,26 @@ class Fragmented:
             complete: whether every cluster has replicas of all remote experts, so that no token is dispatched.
         """
         for layer in self.layers:
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
-            path.replicas, path.replica_servers = replicas.get(layer.index), servers.get(layer.index, {})
-            path.replicates_all = complete
-            self._build_tables(path)
+            dispatcher: CrossClusterDispatcher = layer.module.dispatcher
+            dispatcher.replicas = replicas.get(layer.index)
+            dispatcher.replica_servers = servers.get(layer.index, {})
+            dispatcher.replicates_all = complete
+            self._build_tables(dispatcher)
         self.route_locally(self.routes_locally)
 
-    def _build_tables(self, path: ExpertPath) -> None:
-        reachable = (self.cluster,) if path.local_only and path.replicates_all else path.present
-        tables = LayerPlacement.of(self.placement, path.index, self.cluster, path.fabric.near, reachable)
-        servers = {expert: server for expert, server in path.replica_servers.items() if server in reachable}
-        path.placement = tables.with_replicas(servers, () if path.replicas is None else path.replicas.experts)
+    def _build_tables(self, dispatcher: CrossClusterDispatcher) -> None:
+        reachable = (
+            (self.cluster,) if dispatcher.local_only and dispatcher.replicates_all else dispatcher.present
+        )
+        tables = LayerPlacement.of(
+            self.placement, dispatcher.index, self.cluster, dispatcher.fabric.near, reachable
+        )
+        servers = {
+            expert: server for expert, server in dispatcher.replica_servers.items() if server in reachable
+        }
+        dispatcher.placement = tables.with_replicas(
+            servers, () if dispatcher.replicas is None else dispatcher.replicas.experts
+        )
 
     @property
     def replicates_all(self) -> bool:
@@ -245,14 +253,14 @@ class Fragmented:
 
         If so, tokens can use every expert without leaving the cluster.
         """
-        return any(getattr(layer.module, ATTRIBUTE).replicates_all for layer in self.layers)
+        return any(layer.module.dispatcher.replicates_all for layer in self.layers)
 
     def present_experts(self) -> torch.Tensor | None:
         """Return a [layers, experts] mask that is True for the experts that are available.
 
         Experts can become unavailable when their cluster leaves the fleet. Returns None if all are available.
         """
-        absent = [getattr(layer.module, ATTRIBUTE).placement.absent_E for layer in self.layers]
+        absent = [layer.module.dispatcher.placement.absent_E for layer in self.layers]
         if all(absent_E is None for absent_E in absent):
             return None
         every_E = torch.ones(self.placement.num_experts, dtype=torch.bool)
@@ -267,13 +275,13 @@ class Fragmented:
         If each cluster routes only to its own experts, experts on different clusters never see the same tokens. A group
         then consists of the experts held by the same set of active clusters.
         """
-        paths = self.paths()
-        if not paths or not self.routes_locally or self.replicates_all:
+        dispatchers = self.dispatchers()
+        if not dispatchers or not self.routes_locally or self.replicates_all:
             return [self.present_experts()]
         held_CLE = torch.zeros(
-            len(paths[0].present), len(paths), self.placement.num_experts, dtype=torch.bool
+            len(dispatchers[0].present), len(dispatchers), self.placement.num_experts, dtype=torch.bool
         )
-        for held_LE, cluster in zip(held_CLE, paths[0].present, strict=True):
+        for held_LE, cluster in zip(held_CLE, dispatchers[0].present, strict=True):
             for held_E, layer in zip(held_LE, self.layers, strict=True):
                 held_E[list(self.placement.experts_of(layer.index, cluster))] = True
         holders, group_LE = held_CLE.flatten(1).unique(dim=1, return_inverse=True)
@@ -286,7 +294,7 @@ class Fragmented:
     @property
     def routes_locally(self) -> bool:
         """Whether routing is restricted to this cluster's experts."""
-        return all(getattr(layer.module, ATTRIBUTE).local_only for layer in self.layers)
+        return all(layer.module.dispatcher.local_only for layer in self.layers)
 
     def route_locally(self, local: bool) -> None:
         """Set whether tokens are routed only to this cluster's experts, as with `experts.exchange: local`.
@@ -296,14 +304,14 @@ class Fragmented:
         skipped.
         """
         for layer in self.layers:
-            path: ExpertPath = getattr(layer.module, ATTRIBUTE)
-            path.local_only = local
-            if path.replicates_all:
-                self._build_tables(path)
+            dispatcher: CrossClusterDispatcher = layer.module.dispatcher
+            dispatcher.local_only = local
+            if dispatcher.replicates_all:
+                self._build_tables(dispatcher)
         for layer, router in zip(self.layers if self.routers else (), self.routers, strict=True):
             held: tuple[int, ...] | None = self.placement.experts_of(layer.index, self.cluster)
             if not local or self.replicates_all:
-                absent_E = getattr(layer.module, ATTRIBUTE).placement.absent_E
+                absent_E = layer.module.dispatcher.placement.absent_E
                 held = None if absent_E is None else tuple((~absent_E).nonzero().flatten().tolist())
                 held = held if held and len(held) >= router.top_k else None
             router.restrict(held)

@@ -54,7 +54,9 @@ class FragmentMoeRMSNorm(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         x_TD = x.reshape(-1, x.shape[-1])
-        return _rms_norm(x_TD, self.weight, self.eps, recompute=self.recomputes_cheap_operations).view(x.shape)
+        return _rms_norm(x_TD, self.weight, self.eps, recompute=self.recomputes_cheap_operations).view(
+            x.shape
+        )
 
 
 @region("RMSNorm", needs_grad=True, x_TD=[0])
@@ -111,7 +113,9 @@ class FragmentMoeAttention(Qwen3MoeAttention):
             with sdpa_kernel(ALL_BACKENDS) if allows_cudnn else nullcontext():
                 attended = causal_sdpa(query, key, value, ScoreOptions(self.scaling))
             return self.o_proj(attended.flatten(2)), None
-        attend = ALL_ATTENTION_FUNCTIONS.get_interface(self.config._attn_implementation, eager_attention_forward)
+        attend = ALL_ATTENTION_FUNCTIONS.get_interface(
+            self.config._attn_implementation, eager_attention_forward
+        )
         dropout = self.attention_dropout if self.training else 0.0
         attended, probabilities = attend(
             self, query, key, value, attention_mask, dropout=dropout, scaling=self.scaling, **kwargs

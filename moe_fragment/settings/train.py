@@ -30,6 +30,8 @@ MAX_OVERHEAD = 0.05
 """The default checkpoint interval is stretched until saving takes at most this fraction of the training time."""
 MAX_WHOLE_LOGITS = 2**23
 """The loss of a micro-batch with at most this many logits (32 MB in fp32) is not chunked, which saves recomputation."""
+MAX_KEPT_LOGITS = 2**28
+"""The most logits of a micro-batch that a compiled run keeps for the backward pass instead of recomputing them."""
 LOGIT_CHUNKS = 16
 """The number of vocabulary chunks in which the loss of a larger micro-batch is computed."""
 

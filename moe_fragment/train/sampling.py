@@ -132,7 +132,7 @@ class SampleGenerator(Callback):
         # A cluster that is catching up has outdated weights.
         if fleet.rank.replica or fabric.cluster not in fabric.contributing:
             return []
-        is_collective = fleet.backend.fragmented.paths()[0].supervisor is not None
+        is_collective = fleet.backend.fragmented.dispatchers()[0].supervisor is not None
         answered: list[tuple[Prompt, Answer, str]] = []
         if self._has_failed and fleet.rank.tensor_parallel_size == 1:  # a group's ranks must act alike
             return answered

@@ -13,8 +13,8 @@ from benchmarks.experts.families import small
 from benchmarks.experts.quantized_weights import random_weight
 from moe_fragment.backends import gpu_kernel
 from moe_fragment.backends.expert_kernel import select_kernel
-from moe_fragment.experts.interface import experts
-from moe_fragment.experts.kernels import ExpertKernel, grouped_mm, kernel_of
+from moe_fragment.experts.grouped_matmul import MatmulKernel, grouped_mm, weight_gradient
+from moe_fragment.experts.kernels import GroupedKernel, kernel_of, run_experts
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.experts import ExpertsConfig
@@ -43,14 +43,14 @@ def assert_parity(module, kernel, tolerance):
         slots_TK = torch.randint(first, module.num_experts + 1, (200, 2), device=like.device)
         results = []
         for source in (module, plain):
-            output = experts(source, inputs[0], slots_TK, inputs[1])
+            output = run_experts(source, inputs[0], slots_TK, inputs[1])
             weights = [weight for weight in source.parameters() if weight.requires_grad]
             results.append([output, *torch.autograd.grad(output, [*inputs, *weights], grad_TD)])
         for actual, expected in zip(*results, strict=True):
             assert (actual - expected).norm() <= tolerance * expected.norm()
 
 
-TRITON = ExpertKernel(None, mock.sentinel.matmul, mock.sentinel.weight_gradient, mock.sentinel.matmul_into)
+TRITON = MatmulKernel(mock.sentinel.matmul, mock.sentinel.weight_gradient, mock.sentinel.matmul_into)
 
 
 @pytest.fixture
@@ -90,16 +90,16 @@ def test_on_a_gpu(kernel, trainable):
 def test_every_nvidia_gpu_from_ampere_on_gets_a_fused_kernel(select_on_gpu, capability):
     """torch's kernel is fused only for bf16 on compute capabilities 9 and 10."""
     module = experts_module().bfloat16()
-    in_bf16 = ExpertKernel(matmul_into=TRITON.matmul_into) if capability in (90, 100, 103) else TRITON
+    in_bf16 = MatmulKernel(matmul_into=TRITON.matmul_into) if capability in (90, 100, 103) else TRITON
     for delay_wgrad in (0, 2):
         messages = select_on_gpu(module, capability, delay_wgrad=delay_wgrad)
-        assert kernel_of(module) == in_bf16
+        assert kernel_of(module).matmul == in_bf16
         assert messages == (["experts use the triton kernel"] if in_bf16 is TRITON else [])
     select_on_gpu(module.half(), capability)
-    assert kernel_of(module) == TRITON
+    assert kernel_of(module).matmul == TRITON
     module.bfloat16().down_proj_lora_A = torch.nn.Parameter(torch.empty(8, 8, 24))  # an adapter in fp32
     select_on_gpu(module, capability)
-    assert kernel_of(module) == TRITON
+    assert kernel_of(module).matmul == TRITON
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_a_gpu_without_a_fused_kernel_warns(select_on_gpu, capability, options, 
     [warning] = select_on_gpu(module, capability, **options)
     assert warning.startswith("experts run one matmul per expert")
     assert warning.endswith(cause)
-    assert kernel_of(module) == ExpertKernel()
+    assert kernel_of(module) == GroupedKernel()
 
 
 def test_hopper_misses_triton_only_for_quantized_experts(select_on_gpu):
@@ -128,14 +128,16 @@ def test_hopper_misses_triton_only_for_quantized_experts(select_on_gpu):
     assert "quantized experts wait for the GPU" in warning
 
 
-@pytest.mark.parametrize("fault", [None, "output", "gradient"])
+@pytest.mark.parametrize("fault", [None, "output", "gradient", "accumulation"])
 def test_the_trial_rejects_a_kernel_with_wrong_results(fault, monkeypatch):
     def matmul(x, weight, ends):
-        if fault == "gradient":
-            weight = 2 * weight - weight.detach()
         return grouped_mm(x, weight, ends) + int(fault == "output")
 
-    kernel = ExpertKernel(matmul=matmul)
+    def gradient(left, right, ends, total):
+        total = None if fault == "accumulation" else total
+        return weight_gradient(left, right, ends, total) * (2 if fault == "gradient" else 1)
+
+    kernel = MatmulKernel(matmul, gradient)
     monkeypatch.setitem(sys.modules, "moe_fragment.experts.triton_matmul", SimpleNamespace(KERNEL=kernel))
     loaded = gpu_kernel.load_triton_kernel(torch.device("cpu"), torch.bfloat16)
     assert loaded is kernel if fault is None else "computed a wrong result" in loaded

@@ -48,6 +48,22 @@ def test_nothing_is_compiled_after_the_warm_up():
         assert_eager_gradients(scaled_sine, inputs(9))
     assert compiler.report.graphs == {"scaled sine": 1}
     assert (compiler.report.compiled_calls, compiler.report.eager_calls.total()) == (2, 1)
+    assert compiler.missed_calls == 1
+
+
+@region("outer", x_TD=[0])
+def outer(x_TD, weight_D):
+    return scaled_sine(x_TD, weight_D) + 1
+
+
+def test_an_inner_region_gets_its_own_graph_only_if_the_outer_one_has_failed():
+    backends = iter([wrong_results, torch._dynamo.lookup_backend("aot_eager")])
+    with compiling() as working:
+        outer(*inputs(5))
+    with compiling(backend=lambda *args: next(backends)(*args)) as failing:
+        outer(*inputs(5))
+    assert working.report.graphs == {"outer": 1}
+    assert failing.report.graphs == {"scaled sine": 1}
 
 
 def broken_compiler(_graph, _inputs):
@@ -153,6 +169,20 @@ class TestAgreement:
         check_agreement(self.top_two(0), self.top_two(1), [scores], is_exact=False)
         with pytest.raises(DisagreementError, match="5% of its integer results differ"):
             check_agreement(self.top_two(0), self.top_two(20), [scores], is_exact=False)
+
+    def test_any_number_of_near_ties_may_flip_but_no_clear_choice(self):
+        def top_two(bias):
+            def function(scores):
+                index = (scores + bias).topk(2).indices
+                return scores.gather(1, index) * index, index
+
+            return function
+
+        scores = torch.tensor([[0.9, 0.5, 0.5, 0.1]] * 50, requires_grad=True)
+        second, third, last = torch.eye(4)[1:]
+        check_agreement(top_two(1e-6 * second), top_two(1e-6 * third), [scores], is_exact=False)
+        with pytest.raises(DisagreementError, match="50% of its integer results differ"):
+            check_agreement(top_two(1e-6 * second), top_two(0.5 * last), [scores], is_exact=False)
 
     def test_exact_regions_may_not_differ_in_one_bit(self):
         def write(value):

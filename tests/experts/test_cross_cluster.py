@@ -12,7 +12,6 @@ import pytest
 import torch
 
 from moe_fragment.experts.all_to_all import Exchange
-from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.fabric import FAILED, OK, Fabric
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.fragment import fragment
@@ -219,7 +218,7 @@ def test_one_row_for_several_experts() -> None:
 def test_paths_are_on_every_layer() -> None:
     _, models = fragments("mixtral", "even")
     for model in models.values():
-        assert all(hasattr(layer.module, ATTRIBUTE) for layer in model.fragmented.layers)
+        assert all(hasattr(layer.module, "dispatcher") for layer in model.fragmented.layers)
 
 
 @pytest.mark.parametrize("kind", ["qwen3", "fragment"])

@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import small
 from moe_fragment.experts.delayed_wgrad import WgradQueue
-from moe_fragment.experts.interface import experts
+from moe_fragment.experts.kernels import run_experts
 from moe_fragment.models.moe_layers import expert_layers
 
 FAMILIES = ["qwen3_moe", "gpt_oss", "nemotron_h"]
@@ -30,7 +30,8 @@ def loss_of(
     hidden_TD = torch.randn(20, module.config.hidden_size, generator=generator, requires_grad=of_inputs)
     slots_TK = torch.randint(module.num_experts + 1, (20, 2), generator=generator)
     weights_TK = torch.rand(20, 2, generator=generator)
-    return experts(module, hidden_TD, slots_TK, weights_TK, queue=queue).square().sum()
+    module.wgrad_queue = queue
+    return run_experts(module, hidden_TD, slots_TK, weights_TK).square().sum()
 
 
 def gradients(module: Any, capacity: int, *, of_inputs: bool = True) -> tuple[list[torch.Tensor], list[int]]:

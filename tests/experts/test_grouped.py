@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from moe_fragment.experts.delayed_wgrad import WgradQueue
-from moe_fragment.experts.interface import experts
+from moe_fragment.experts.kernels import run_experts
 from moe_fragment.models.moe_layers import expert_layers
 from tests.fleet.models import EXPERTS, HIDDEN, build
 
@@ -54,15 +54,15 @@ def test_experts_without_tokens(device: str, busy: str, dtype: torch.dtype, defe
         inputs = [tensor.to(dtype, copy=True).requires_grad_() for tensor in (hidden_TD, weights_TK)]
         late = {stack: torch.zeros_like(stack).float() for stack in (replica.gate_up_proj, replica.down_proj)}
         deferred = WgradQueue(2, late.__getitem__)
-        options = {"queue": deferred} if defers else {}
-        output = compute(replica, inputs[0], slots_TK, inputs[1], **options)
+        replica.wgrad_queue = deferred if defers else None
+        output = compute(replica, inputs[0], slots_TK, inputs[1])
         output.backward(gradient_TD.to(dtype))
         deferred.run_all()
         stacks = [total if stack.grad is None else stack.grad for stack, total in late.items()]
         return [output, *(tensor.grad for tensor in inputs), *stacks]
 
     for _ in range(3):  # Repeat, so that a kernel that skips a write exposes stale memory.
-        actual = run(experts, dtype, defers)
+        actual = run(run_experts, dtype, defers)
     idle = [expert for expert in range(EXPERTS) if not (slots_TK == expert).any()]
     for ours, exact in zip(actual, run(looped, torch.float64), strict=True):
         tolerance = 1e-5 if dtype == torch.float32 else 2e-2

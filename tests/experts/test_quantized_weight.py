@@ -13,8 +13,8 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import Qwen3MoeExperts
 from benchmarks.experts.families import small
 from benchmarks.experts.quantized_weights import FORMATS, random_weight
 from moe_fragment.codecs.weight_quantization import dequantize
-from moe_fragment.experts.interface import experts
-from moe_fragment.experts.kernels import grouped_mm
+from moe_fragment.experts.grouped_matmul import grouped_mm
+from moe_fragment.experts.kernels import run_experts
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.wire_formats import blocks
 from tests.live_tensors import LiveTensors
@@ -146,7 +146,7 @@ def test_gradients_match_and_autograd_keeps_no_dequantized_weight(layout):
     routing = (torch.arange(8).view(4, 2), torch.rand(4, 2))
 
     with LiveTensors() as memory:
-        output = experts(quantized, hidden, *routing)
+        output = run_experts(quantized, hidden, *routing)
         kept_bytes = memory.live_bytes - stored_bytes
         gradient = torch.autograd.grad(output.square().sum(), hidden)
     assert kept_bytes < plain.down_proj[0].nbytes

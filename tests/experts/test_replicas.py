@@ -6,7 +6,7 @@ from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import small
 from moe_fragment.codecs.weight_quantization import dequantize
-from moe_fragment.experts.interface import experts
+from moe_fragment.experts.kernels import run_experts
 from moe_fragment.experts.replicas import LayerReplicas, ReplicaSpec
 from moe_fragment.fabric import WaitClock
 from moe_fragment.models.moe_layers import expert_layers
@@ -41,5 +41,5 @@ def test_outputs_and_input_gradients_match(family, quantization, device):
         return output, torch.autograd.grad(output.square().sum(), [hidden, scores])
 
     torch.testing.assert_close(
-        run(lambda *inputs: experts(replicas.module, *inputs)), run(layer.module), rtol=1e-4, atol=1e-5
+        run(lambda *inputs: run_experts(replicas.module, *inputs)), run(layer.module), rtol=1e-4, atol=1e-5
     )

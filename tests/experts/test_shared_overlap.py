@@ -8,8 +8,7 @@ import pytest
 import torch
 
 from benchmarks.experts.families import compare
-from moe_fragment.experts import interface
-from moe_fragment.experts.interface import ATTRIBUTE
+from moe_fragment.experts import cross_cluster
 from moe_fragment.experts.shared_overlap import SHARED_LAST
 from moe_fragment.fabric import OK, Fabric
 from moe_fragment.models.activation_checkpointing import recompute_layers
@@ -35,14 +34,14 @@ def test_shared_experts_run_once_during_combine_with_identical_gradients(
 ) -> None:
     clusters, models = fragments(kind, "even")
     block, order = models[0].model.layers[0].mlp, []
-    path = getattr(block.experts, ATTRIBUTE)
+    path = block.experts.dispatcher
     for name in ("token_combine", "combine_postprocess"):
         stage = getattr(path, name)
         setattr(path, name, lambda *given, name=name, stage=stage: order.append(name) or stage(*given))
     block.shared_experts.down_proj.register_forward_hook(lambda *_: order.append("shared"))
     actual = step(clusters, models)
     assert order == ["token_combine", "shared", "combine_postprocess"]
-    monkeypatch.setattr(interface, "run_overlapped_work", lambda: None)
+    monkeypatch.setattr(cross_cluster, "run_overlapped_work", lambda: None)
     assert all(map(torch.equal, actual, step(*fragments(kind, "even")), strict=True))
 
 

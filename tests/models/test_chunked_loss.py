@@ -18,6 +18,7 @@ from moe_fragment.models.loss import IGNORED, Batch, chunked, micro_batch_losses
 from moe_fragment.models.moe_layers import placeable_layers
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.model_builder import build_meta_model
+from tests.compiling import compiling
 from tests.fleet.models import build
 
 VOCABULARY = 300
@@ -66,6 +67,16 @@ def test_matches_whole_logits(kind, head, lengths):
     with torch.no_grad():
         assert_parity(model.eval(), batch)
     assert model(batch.input_ids).logits.shape[-1] == VOCABULARY
+
+
+@pytest.mark.parametrize(("limit", "passes"), [(2**28, 1), (0, 2)])
+def test_a_compiled_run_keeps_logits_up_to_a_limit(limit, passes, monkeypatch):
+    monkeypatch.setattr(chunked, "MAX_KEPT_LOGITS", limit)
+    model = build("fragment", vocab_size=VOCABULARY)
+    with compiling() as compiler, mock.patch.object(chunked, "_linear", wraps=chunked._linear) as linear:
+        compiler.is_warming_up = False
+        assert_parity(model, batch_of())
+    assert linear.call_count == 5 * passes
 
 
 def with_transforms(family):

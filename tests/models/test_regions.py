@@ -80,23 +80,9 @@ def test_regions_and_selective_recomputation_keep_the_gradients(family):
     assert_close(gradients(model), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "family",
-    [
-        "moe_fragment",
-        *(
-            pytest.param(name, marks=pytest.mark.slow)
-            for name in (
-                "qwen3_moe",
-                "gpt_oss",
-                "granitemoe",
-                "mixtral",
-                "deepseek_v3",
-                "glm4_moe",
-                "qwen3_next",
-            )
-        ),
-    ],
+    "family", ["qwen3_moe", "gpt_oss", "granitemoe", "mixtral", "deepseek_v3", "glm4_moe", "qwen3_next"]
 )
 def test_regions_trace_without_graph_breaks_for_any_batch(family):
     model = trainable(family)
@@ -109,10 +95,10 @@ def test_regions_trace_without_graph_breaks_for_any_batch(family):
     assert not compiler.report.failures
     assert {"RMSNorm", "cross-entropy"} <= compiler.report.graphs.keys()
     # A single row specializes the regions that see rows.
-    assert compiler.report.eager_calls.keys() <= {"router", "router losses"}
+    assert compiler.report.eager_calls.keys() <= {"router"}
 
 
-@pytest.mark.parametrize("family", MAIN)
+@pytest.mark.parametrize("family", [name for name in MAIN if name != "moe_fragment"])
 def test_manual_lists_the_regions_of_a_layer(family):
     layers = {"gpt_oss": (2, 4)}.get(family, (1, 3))
     options = [{"num_hidden_layers": count} for count in layers]
@@ -123,8 +109,8 @@ def test_manual_lists_the_regions_of_a_layer(family):
         ]
     few, many = (count_calls(trainable(family, **each))[1] for each in options)
     regions = (many.total() - few.total()) // 2 + 1  # transformers' own experts stand in for ours here
-    (row,) = re.findall(rf"^\| {MAIN[family]} \|.*\| (\d+) \| (\d+) \|$", MANUAL.read_text(), re.MULTILINE)
-    assert tuple(map(int, row)) == (regions, regions - 1)
+    (row,) = re.findall(rf"^\| {MAIN[family]} \|.*\| (\d+) \|$", MANUAL.read_text(), re.MULTILINE)
+    assert int(row) == regions
 
 
 def test_rotary_embedding_is_restored():

@@ -4,11 +4,11 @@ from moe_fragment.import_speedup import heavy_imports
 
 if __name__ == "__main__":
     with heavy_imports():
-        from moe_fragment.experts.dispatcher import ExpertPath
+        from moe_fragment.experts.cross_cluster import CrossClusterDispatcher
         from moe_fragment.selftest.worker.__main__ import main
 
-    combine = ExpertPath.token_combine
-    ExpertPath.token_combine = lambda path, exchange, sums: combine(
+    combine = CrossClusterDispatcher.token_combine
+    CrossClusterDispatcher.token_combine = lambda path, exchange, sums: combine(
         path, exchange, (sums + sums.detach()) / 2
     )
     main()

@@ -14,8 +14,8 @@ from moe_fragment.selftest.worker.kernels import check_kernel
 pytestmark = pytest.mark.slow
 
 FAULTS = {
-    "grouped_mm": ("experts.interface.grouped_mlp", lambda out, *_: (out + out.detach()) / 2),
-    "batched_mm": ("experts.interface.sum_by_token", lambda out, *_: out * math.nan),
+    "grouped_mm": ("experts.kernels.grouped_mlp", lambda out, *_: (out + out.detach()) / 2),
+    "batched_mm": ("experts.kernels.TransformersKernel.__call__", lambda out, *_: out * math.nan),
     "selected matmul": (
         "selftest.worker.grouped_matmul.selected_kernel",
         lambda out, *_: replace(out, weight_gradient=lambda *args: 1.1 * out.weight_gradient(*args)),

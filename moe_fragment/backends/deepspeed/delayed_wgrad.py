@@ -15,7 +15,6 @@ import torch.distributed as dist
 
 from moe_fragment.backends.deepspeed.engine import require_zero_1_or_2
 from moe_fragment.experts.delayed_wgrad import MATMULS_PER_LAYER, WgradQueue
-from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.fabric import WaitClock
 from moe_fragment.sync.sharded_state import Shard, ShardedState
 
@@ -45,7 +44,7 @@ class DelayedWgradReducer:
                 self._shards[name].append((self._stacks[name][1].index(int(expert)), shard))
         self._sums: dict[str, torch.Tensor] = {}
         for layer in engine.fragmented.layers:
-            getattr(layer.module, ATTRIBUTE).delayed_wgrad = self._deferred
+            layer.module.wgrad_queue = self._deferred
 
     @contextmanager
     def filling_waits(self) -> Iterator[None]:

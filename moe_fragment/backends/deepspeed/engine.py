@@ -13,8 +13,8 @@ from moe_fragment.backends.deepspeed.gradient_copies import chunk_gradient_casts
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.parameters import full_shape, local_partition
 from moe_fragment.backends.deepspeed.zero import ZeroShards
+from moe_fragment.experts.cross_cluster import YIELDS_PER_LAYER
 from moe_fragment.experts.forward_backward_overlap import ForwardBackwardOverlap
-from moe_fragment.experts.interface import ATTRIBUTE, YIELDS_PER_LAYER
 from moe_fragment.models.loss import Losses
 from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.optim.state_layout import StateLayout
@@ -64,7 +64,7 @@ class ClusterEngine(Backend):
         self._forward_overlap: ForwardBackwardOverlap[Losses] | None = None
         if overlap_forward:
             for layer in self.fragmented.layers:
-                getattr(layer.module, ATTRIBUTE).local_last = interleave > 1
+                layer.module.dispatcher.local_last = interleave > 1
             pauses = YIELDS_PER_LAYER * interleave * len(self.fragmented.layers)
             self._forward_overlap = ForwardBackwardOverlap(self.device, lead=interleave // 2, pauses=pauses)
         self.matrices = matrices

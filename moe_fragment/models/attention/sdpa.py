@@ -67,4 +67,6 @@ def causal_sdpa(query_NHSD: Tensor, key_NGSD: Tensor, value_NGSD: Tensor, option
 def _has_fused_groups(value_NGSD: Tensor) -> bool:
     """Return whether a fused GPU kernel takes grouped heads. SDPA's memory-efficient kernel does not."""
     is_supported = value_NGSD.dtype.itemsize == 2 and value_NGSD.shape[-1] <= _LARGEST_FUSED_HEAD
-    return is_supported and not torch.version.hip and torch.cuda.get_device_capability(value_NGSD.device)[0] >= 8
+    return (
+        is_supported and not torch.version.hip and torch.cuda.get_device_capability(value_NGSD.device)[0] >= 8
+    )

@@ -2,7 +2,8 @@
 
 A token's loss is `logsumexp(logits) - logits[label]`. The LM head computes both terms over one chunk of the vocabulary
 at a time, and recomputes each chunk in backward. The head is still called once and returns the labels' logits. ZeRO-3
-therefore sees the same module calls on every rank, and each parameter gets one gradient.
+therefore sees the same module calls on every rank, and each parameter gets one gradient. A compiled run keeps up
+to `MAX_KEPT_LOGITS` logits for backward instead, in the model's precision.
 
 torch's `linear_cross_entropy` splits the tokens instead. It cannot soft-cap logits, and sums the weight gradient over
 chunks, which costs either precision or fp32 copies of the head. `benchmarks.train.kernels` compares the two.
@@ -25,14 +26,14 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from moe_fragment.compilation.region import region
+from moe_fragment.compilation.region import is_compiling_regions, region
 from moe_fragment.data.batch import IGNORED
 from moe_fragment.experts.tensor_parallel import TensorParallel
 from moe_fragment.models.fsdp_support import original_class
 from moe_fragment.models.peft_support import unwrap_peft
 from moe_fragment.models.token_rows import TokenRowLinear
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
+from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_KEPT_LOGITS, MAX_WHOLE_LOGITS
 
 _ALIGNMENT = 64
 """Chunk sizes are multiples of this, for tensor cores."""
@@ -194,23 +195,28 @@ class ChunkedLogits(torch.autograd.Function):
         """Reduce the logits one chunk of the vocabulary at a time."""
         weight = _HeadWeight(weight_VD, rows_ND, index_N, ids)
         chunks, column_PT1, inside_PT1 = _chunks(len(weight_VD[: transform.vocabulary]), labels_T)
-        reduced = [
-            _reduce_logits(_linear(hidden_TD, weight.read(chunk), bias_V, chunk), column_T1, transform)
-            for chunk, column_T1 in zip(chunks, column_PT1, strict=True)
-        ]
+        keeps = is_compiling_regions() and len(hidden_TD) * len(weight_VD) <= MAX_KEPT_LOGITS
+        kept = []
+        reduced = []
+        for chunk, column_T1 in zip(chunks, column_PT1, strict=True):
+            logits_TC = _linear(hidden_TD, weight.read(chunk), bias_V, chunk)
+            reduced.append(_reduce_logits(logits_TC, column_T1, transform))
+            if keeps and any(ctx.needs_input_grad):
+                kept.append(logits_TC)
+            del logits_TC
         label_PT1, max_PT1, sum_PT1 = map(torch.stack, zip(*reduced, strict=True))
         label_T1 = label_PT1.masked_fill_(~inside_PT1, 0).sum(0).masked_fill_(~inside_PT1.any(0), math.nan)
         logsumexp_T1 = sum_PT1.log_().add_(max_PT1).logsumexp(0)
         # A view of the weight would keep ZeRO-3 from freeing it until backward.
-        ctx.save_for_backward(hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1, rows_ND, index_N)
+        ctx.save_for_backward(hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1, rows_ND, index_N, *kept)
         ctx.ids = ids
         ctx.transform = transform
         return label_T1, logsumexp_T1
 
     @staticmethod
     def backward(ctx: Any, grad_label_T1: torch.Tensor, grad_logsumexp_T1: torch.Tensor) -> Any:
-        """Recompute each chunk of logits, and return the gradients of the input, weight, bias and rows."""
-        hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1, rows_ND, index_N = ctx.saved_tensors
+        """Recompute the logits unless they were kept, and return the gradients of input, weight, bias and rows."""
+        hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1, rows_ND, index_N, *kept = ctx.saved_tensors
         weight = _HeadWeight(weight_VD, rows_ND, index_N, ctx.ids)
         transform, dtype = ctx.transform, logsumexp_T1.dtype
         grad_TD = torch.zeros_like(hidden_TD, dtype=dtype) if ctx.needs_input_grad[0] else None
@@ -223,7 +229,7 @@ class ChunkedLogits(torch.autograd.Function):
         for index, chunk in enumerate(chunks):
             weight_CD = weight.read(chunk)
             grad_TC = _logits_gradient(
-                _linear(hidden_TD, weight_CD, bias_V, chunk),
+                kept[index] if kept else _linear(hidden_TD, weight_CD, bias_V, chunk),
                 logsumexp_T1,
                 scaled_grad_T1,
                 column_PT1[index],
@@ -243,9 +249,9 @@ class ChunkedLogits(torch.autograd.Function):
 
 
 def _to_fp32(logits_TC: torch.Tensor) -> torch.Tensor:
-    """Return the logits in at least fp32, for in-place operators. A compiled graph would have to write them back."""
+    """Return the logits in at least fp32, for in-place operators. A compiled run may still need the originals."""
     dtype = torch.promote_types(logits_TC.dtype, torch.float32)
-    return logits_TC.to(dtype, copy=torch.compiler.is_dynamo_compiling())
+    return logits_TC.to(dtype, copy=is_compiling_regions())
 
 
 @region("chunked loss", logits_TC=[0, 1], column_T1=[0])

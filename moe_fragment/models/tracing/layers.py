@@ -25,8 +25,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from moe_fragment.experts.interface import experts as run_experts
-from moe_fragment.experts.kernels import ExpertKernel
+from moe_fragment.experts.grouped_matmul import MatmulKernel
+from moe_fragment.experts.kernels import GroupedKernel, run_experts
 from moe_fragment.models.fp32_router import use_routers_in_fp32
 from moe_fragment.models.moe_layers import ExpertLayer
 from moe_fragment.models.regions import recompute_regions
@@ -246,7 +246,11 @@ def _run_decoder(
 
 def _trace_experts(module: Any, dispatch: Dispatch, dtype: torch.dtype) -> ExpertTrace:
     """Run this package's implementation of the routed experts."""
-    module.expert_kernel = ExpertKernel(matmul=lambda rows, weights, _ends: rows @ weights[0])
+    matmul = MatmulKernel(
+        matmul=lambda rows, weights, _ends: rows @ weights[0],
+        weight_gradient=lambda left, right, ends, _total: (left.T @ right).repeat(len(ends), 1, 1),
+    )
+    module.expert_kernel = GroupedKernel(matmul)
     tokens = _ROWS * LENGTHS[0]
     with torch.device("meta"):
         hidden_TD = torch.empty(tokens, dispatch.width, dtype=dtype, requires_grad=True)

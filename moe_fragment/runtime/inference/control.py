@@ -158,9 +158,9 @@ class Inference:
             from moe_fragment.backends.deepspeed.tensor_parallel.layers import shared_randomness
 
             cleanup.enter_context(shared_randomness(group, self._device))
-        for path in self._fragmented.paths():
-            cleanup.callback(setattr, path, "supervisor", None)
-            path.supervisor = peers.run_layer
+        for dispatcher in self._fragmented.dispatchers():
+            cleanup.callback(setattr, dispatcher, "supervisor", None)
+            dispatcher.supervisor = peers.run_layer
         lockstep = Lockstep(self._entries(), self._fabric, peers, self._device, group)
         lockstep.install(cleanup)
         return lockstep

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 
 import torch
 
-from moe_fragment.backends.gpu_kernel import choose_gpu_kernel, load_triton_kernel
-from moe_fragment.experts.kernels import ExpertKernel, grouped_mm
+from moe_fragment.backends.gpu_kernel import choose_gpu_kernel, linear_products, load_triton_kernel
+from moe_fragment.experts.grouped_matmul import MatmulKernel, grouped_mm
 from moe_fragment.selftest.worker.comparison import (
     Errors,
     UnavailableError,
@@ -24,9 +24,9 @@ _COUNTS = (0, 300, 1, 0, 700, 151)
 _SHAPES = {"weights": (720, 400), "LoRA factor A": (720, 8), "LoRA factor B": (8, 400)}
 
 
-def selected_kernel(device: torch.device, dtype: torch.dtype) -> ExpertKernel:
+def selected_kernel(device: torch.device, dtype: torch.dtype) -> MatmulKernel:
     """Return the kernel that `experts.kernel: auto` selects for experts in `dtype`."""
-    return choose_gpu_kernel([], device, dtype)[0] if device.type == "cuda" else ExpertKernel()
+    return choose_gpu_kernel([], device, dtype)[0] if device.type == "cuda" else MatmulKernel()
 
 
 def selected_matmul_errors(device: torch.device) -> Errors:
@@ -46,7 +46,7 @@ def selected_matmul_errors(device: torch.device) -> Errors:
 
 
 def _matmul_error(
-    kernel: ExpertKernel, shape: tuple[int, int], device: torch.device, dtype: torch.dtype
+    kernel: MatmulKernel, shape: tuple[int, int], device: torch.device, dtype: torch.dtype
 ) -> float:
     inputs, outputs = shape
     x_PI = torch.randn(sum(_COUNTS), inputs, requires_grad=True)
@@ -55,15 +55,12 @@ def _matmul_error(
     parts = zip(x_PI.split(_COUNTS), weight_EOI, strict=True)
     expected_PO = torch.cat([rows @ matrix.T for rows, matrix in parts])
     expected = [expected_PO, *torch.autograd.grad(expected_PO, (x_PI, weight_EOI), grad_PO)]
-    expected.append(expected[-1])  # the weight gradient again, as `experts.delay_wgrad` computes it
+    expected.append(expected[-1] + 1)
 
-    x_PI, weight_EOI = (tensor.detach().to(device, dtype).requires_grad_() for tensor in (x_PI, weight_EOI))
-    grad_PO = grad_PO.to(device, dtype)
+    operands = [tensor.detach().to(device, dtype) for tensor in (x_PI, weight_EOI, grad_PO)]
     ends_E = torch.tensor(_COUNTS).cumsum(0).to(device, torch.int32)
     with _forbid_waits(device):
-        actual_PO = kernel.matmul(x_PI, weight_EOI.mT, ends_E)
-        actual = [actual_PO, *torch.autograd.grad(actual_PO, (x_PI, weight_EOI), grad_PO)]
-        actual.append(kernel.weight_gradient(grad_PO, x_PI.detach(), ends_E))
+        actual = linear_products(kernel, ends_E, *operands)
     errors = torch.tensor([relative_error(*pair) for pair in zip(actual, expected, strict=True)])
     return float(errors.max())  # unlike Python's max, this keeps a NaN
 

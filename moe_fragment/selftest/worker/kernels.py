@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, Qwen3MoeConfig
 from moe_fragment.backends.expert_kernel import select_kernel
 from moe_fragment.codecs import parse_codec
 from moe_fragment.codecs.dispatch_quantization import VectorLayout
-from moe_fragment.experts.interface import experts
+from moe_fragment.experts.kernels import run_experts
 from moe_fragment.models.loss.chunked import ChunkedLogits, LogitTransform
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.optim.adamw import MIN_FUSED_CPU, AdamW
@@ -87,7 +87,7 @@ def _experts(kernel: Any, device: torch.device) -> Errors:
         for case, first in (("trainable", 1), ("idle", count), ("frozen", 1)):
             slots_TK, trains = torch.randint(first, count + 1, (tokens, 2)), case != "frozen"
             module.requires_grad_(trains)
-            actual = [experts(module, moved[0], slots_TK.to(device), moved[1]), *moved]
+            actual = [run_experts(module, moved[0], slots_TK.to(device), moved[1]), *moved]
             expected = [_plain_experts(plain, inputs[0], slots_TK, inputs[1]), *inputs]
             if trains:
                 actual += module.parameters()

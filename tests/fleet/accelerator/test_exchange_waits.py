@@ -6,8 +6,7 @@ import pytest
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
-from moe_fragment.experts.interface import ATTRIBUTE
+from moe_fragment.experts.expert_parallel import ExpertParallel, ExpertParallelDispatcher
 from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.fabric import OK
 from moe_fragment.models.activation_checkpointing import checkpoint_options
@@ -48,11 +47,11 @@ def build_layer(rank, mode, device):
     placement = Placement(clusters=rank.topology.names, num_experts=EXPERTS, layers={0: LAYOUTS["scattered"]})
     rows = DISPATCH_FORMATS["int4_int8" if mode == "quantized" else "none"]
     model = fragment(build("qwen3", num_hidden_layers=1).to(device), placement, rank.fabric, rows=rows)
-    path = getattr(model.model.layers[0].mlp.experts, ATTRIBUTE)
+    path = model.model.layers[0].mlp.experts.dispatcher
     # The process group rejects CPU tensors. With one rank, expert parallelism does not change the results.
     if mode == "expert_parallel" and device != CPU:
         parallel = ExpertParallel(0, [1], control=torch.distributed.new_group(backend="gloo"))
-        path.local_path = ParallelPath(parallel, path.placement.local, rank.fabric.clock)
+        path.in_cluster = ExpertParallelDispatcher(parallel, path.placement.local, rank.fabric.clock)
     if "weights" in mode:
         alone = SimpleNamespace(rank=lambda: 0, size=lambda: 1)
         model.fragmented.enable_weight_gather((alone, alone))
@@ -75,7 +74,7 @@ def run_layer(rank, mode, device):
     def layer(hidden):
         scores = (hidden @ router.t()).softmax(-1)
         if "rerouted" in mode:
-            ids = getattr(experts, ATTRIBUTE).reroute_low_value(dropper, choose, scores, scores)
+            ids = experts.dispatcher.reroute_low_value(dropper, choose, scores, scores)
         else:
             ids = choose(scores)
         return experts(hidden, ids, scores.gather(1, ids))

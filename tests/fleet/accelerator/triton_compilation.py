@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
@@ -21,7 +22,7 @@ from triton.runtime.jit import JITFunction
 
 from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.frozen import factor_names
-from moe_fragment.experts.interface import experts
+from moe_fragment.experts.kernels import GroupedKernel, run_experts
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.experts.triton_matmul import KERNEL
 from moe_fragment.wire_formats.blocks import MXFP4
@@ -69,19 +70,18 @@ def build_layer(case: Case) -> torch.nn.Module:
                     factor_names(name), ((RANK, shape[0]), (shape[1], RANK)), strict=True
                 ):
                     setattr(module, factor, torch.nn.Parameter(torch.empty(case.experts, *size).bfloat16()))
-    module.expert_kernel = KERNEL
+    module.expert_kernel = GroupedKernel(KERNEL)
     return module
 
 
 def run_layer(case: Case) -> None:
     module = build_layer(case)
-    queue = WgradQueue(4, torch.empty_like) if case.mode == "delayed" else None
+    queue = WgradQueue(4, partial(torch.empty_like, dtype=torch.float32)) if case.mode == "delayed" else None
+    module.wgrad_queue = queue
     hidden_TD = torch.empty(case.tokens, WIDTH, dtype=torch.bfloat16, device="meta", requires_grad=True)
     slots_TK = hidden_TD.new_empty(case.tokens, 4, dtype=torch.long)
     with mock.patch("torch._grouped_mm", side_effect=AssertionError("used torch's kernel")):
-        experts(
-            module, hidden_TD, slots_TK, hidden_TD.new_empty(case.tokens, 4), queue=queue
-        ).sum().backward()
+        run_experts(module, hidden_TD, slots_TK, hidden_TD.new_empty(case.tokens, 4)).sum().backward()
         if queue is not None:
             assert len(queue) == 2
             queue.run_all()

@@ -10,8 +10,9 @@ from unittest import mock
 import torch
 from triton.runtime.interpreter import interpreter_builder
 
+from moe_fragment.backends.gpu_kernel import linear_products
 from moe_fragment.codecs.weight_quantization import dequantize, quantize_rows
-from moe_fragment.experts import kernels
+from moe_fragment.experts import grouped_matmul
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.experts.triton_matmul import KERNEL
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS
@@ -33,14 +34,13 @@ def check_gradients(counts: list[int], inputs: int, outputs: int) -> None:
     x[pairs:] = math.nan
     grad[pairs:] = math.nan
     stored = torch.randn(len(counts), outputs, inputs)
-    for weight in (stored.mT, stored.mT.contiguous()):
+    for weight in (stored, stored.mT.contiguous().mT):
         results = []
-        for kernel, dtype in ((KERNEL, torch.float16), (kernels.ExpertKernel(), torch.float32)):
-            leaves = [tensor.to(dtype).detach().requires_grad_() for tensor in (x, weight)]
-            y = kernel.matmul(*leaves, ends)
-            grad_x, grad_weight = torch.autograd.grad(y, leaves, grad.to(dtype))
-            delayed = kernel.weight_gradient(x.to(dtype), grad.to(dtype), ends)
-            results.append((y[:pairs], grad_x[:pairs], grad_weight, delayed))
+        for kernel, dtype in ((KERNEL, torch.float16), (grouped_matmul.MatmulKernel(), torch.float32)):
+            y, grad_x, *grad_weights = linear_products(
+                kernel, ends, x.to(dtype), weight.to(dtype), grad.to(dtype)
+            )
+            results.append((y[:pairs], grad_x[:pairs], *grad_weights))
         for actual, expected in zip(*results, strict=True):
             assert_close(actual, expected)
 
@@ -61,7 +61,7 @@ def check_quantized_pieces() -> None:
     weight = QuantizedWeight(quantize_rows(torch.randn(6, shape.numel()), layout), layout, shape)
     x = torch.randn(190, 64).half()
     ends = torch.tensor([5, 145, 145, 145, 183, 190], dtype=torch.int32)
-    expected = kernels.grouped_mm(x.float(), dequantize(weight.payloads, layout, shape).mT, ends)
+    expected = grouped_matmul.grouped_mm(x.float(), dequantize(weight.payloads, layout, shape).mT, ends)
     for size in (6, 4, 2, 1):
         with (
             mock.patch("moe_fragment.experts.quantized_weight.experts_per_piece", return_value=size),

@@ -46,8 +46,11 @@ LAYOUTS = {
     "interleaved": {"sections": OVERLAP},
     "interleaved-half-recomputed": {"sections": {**OVERLAP, "model": {"activation_checkpointing": 0.5}}},
 }
-TRUNK = {"RMSNorm", "rotary embedding", "expert activation"}
-ROUTER = {"router scores", "routing weights", "router losses"}
+SMALL = {"RMSNorm", "rotary embedding"}
+EXPERTS = {"experts", "experts' gradients"}
+BLOCKS = EXPERTS | {"attention and router", "shared experts"}
+MODULES = SMALL | EXPERTS | {"router scores", "routing weights", "router losses", "MLP activation"}
+"""The regions of a layer whose modules have hooks."""
 
 
 def train(rank, recipe, compiling, chunks_loss):
@@ -93,8 +96,10 @@ def assert_identical_trunks(home, recipe):
 
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_layout(fleets, tmp_path, name):
-    recipe = recipe_for(tmp_path, **TRAIN, **LAYOUTS[name])
-    assert_matches_eager(fleets, tmp_path, recipe, TRUNK | ROUTER | {"MLP activation", "cross-entropy"})
+    config = {"num_hidden_layers": 4, "decoder_sparse_step": 2}
+    recipe = recipe_for(tmp_path, config=config, **TRAIN, **LAYOUTS[name])
+    has_hooks = name.startswith(("zero3", "tensor"))
+    assert_matches_eager(fleets, tmp_path, recipe, MODULES if has_hooks else BLOCKS | {"dense layer"})
 
 
 def test_cross_cluster_pipeline(fleets, tmp_path):
@@ -102,7 +107,7 @@ def test_cross_cluster_pipeline(fleets, tmp_path):
     del recipe["placement"]
     compiled = recipe | {"name": "compiled"}
     run(fleets, recipe)
-    assert run(fleets, compiled, NAMES) >= TRUNK | ROUTER
+    assert run(fleets, compiled, NAMES) >= BLOCKS
     assert losses_of(tmp_path, compiled) == pytest.approx(losses_of(tmp_path, recipe), rel=1e-5)
     expected = state_of(tmp_path, recipe, STEPS)
     torch.testing.assert_close(state_of(tmp_path, compiled, STEPS), expected, rtol=1e-5, atol=1e-5)
@@ -121,7 +126,7 @@ def test_settings_of_a_large_model_in_bf16(fleets, tmp_path):
     )
     compiled = recipe | {"name": "compiled"}
     run(fleets, recipe)
-    assert run(fleets, compiled, NAMES) >= TRUNK | ROUTER | {"dispatch dequantization"}
+    assert run(fleets, compiled, NAMES) >= BLOCKS | {"dispatch dequantization"}
     losses = losses_of(tmp_path, compiled)
     assert losses == pytest.approx(losses_of(tmp_path, recipe), rel=5e-3)
     assert losses["ada", STEPS] < losses["ada", 1] - 0.3
@@ -140,7 +145,7 @@ def test_fsdp(fleets, tmp_path):
     events = RunLog(directory).events
     assert "compile_failed" not in set(events["kind"])
     for fields in events.query("kind == 'compiled'")["fields"]:
-        assert set(fields["regions"]) >= TRUNK | ROUTER
+        assert set(fields["regions"]) >= BLOCKS
     assert set(events.query("kind == 'compiled'")["cluster"]) == {"ada", "bob"}
 
 
@@ -150,7 +155,7 @@ def test_published_family(fleets, tmp_path, family):
     fields = {**TINY, "moe_intermediate_size": 24, "num_experts": 6, "num_local_experts": 6}
     known = small(family).to_dict()
     recipe["model"] = {"architecture": family, "config": {key: fields[key] for key in fields if key in known}}
-    regions = TRUNK | {"router", "chunked loss", "chunked loss gradient"}
+    regions = SMALL | EXPERTS | {"router", "chunked loss", "chunked loss gradient"}
     assert_matches_eager(fleets, tmp_path, recipe, regions, chunks_loss=True)
 
 
@@ -158,7 +163,7 @@ def test_published_family(fleets, tmp_path, family):
 def test_lora(fleets, tmp_path, zero):
     model = LORA | {"activation_checkpointing": "selective"}
     recipe = finetune_recipe(tmp_path, save_base(tmp_path / "base"), model, zero=zero, **TRAIN)
-    assert_matches_eager(fleets, tmp_path, recipe, TRUNK | {"MLP activation"})
+    assert_matches_eager(fleets, tmp_path, recipe, SMALL | EXPERTS | {"MLP activation"})
 
 
 @pytest.mark.parametrize("overlaps", [False, True])

@@ -101,7 +101,7 @@ def payloads_after_training(rank, recipe):
         fragmented = run.fleet.backend.fragmented
         owned = {}
         copies = {}
-        for layer, path in zip(fragmented.layers, fragmented.paths(), strict=True):
+        for layer, path in zip(fragmented.layers, fragmented.dispatchers(), strict=True):
             for attribute, weight in layer.quantized():
                 for expert, payload in zip(fragmented.held(layer), weight.payloads, strict=True):
                     owned[layer.index, attribute, expert] = payload.tolist()

@@ -54,19 +54,18 @@ class Record:
 def measure(rank: Rank, scenario: Scenario) -> Record:
     """Run one step and record its routing and traffic."""
     from moe_fragment.experts import expert_parallel as parallel
-    from moe_fragment.experts.interface import ATTRIBUTE
     from moe_fragment.experts.statistics import in_recompute
 
     stepper = start(rank, scenario)
     record = Record(trunk_elements=sum(stepper.shards.sizes(experts=False).values()))
     for layer in stepper.engine.module.fragmented.layers:
-        path = getattr(layer.module, ATTRIBUTE)
+        path = layer.module.dispatcher
         preprocess = path.dispatch_preprocess
 
-        def watched(ids_TK: torch.Tensor, *, preprocess: Any = preprocess, **options: Any) -> Any:
+        def watched(tokens: Any, *, preprocess: Any = preprocess, **options: Any) -> Any:
             if not in_recompute():
-                record.ids.append(ids_TK.clone())
-            return preprocess(ids_TK, **options)
+                record.ids.append(tokens.experts_TK.clone())
+            return preprocess(tokens, **options)
 
         path.dispatch_preprocess = watched
     all_to_all = parallel.dist.all_to_all_single

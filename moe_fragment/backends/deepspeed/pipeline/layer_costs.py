@@ -22,7 +22,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     run,
 )
 from moe_fragment.data.batch import Batch
-from moe_fragment.experts.interface import experts as run_experts
+from moe_fragment.experts.kernels import run_experts
 from moe_fragment.models.loss import batch_options, token_losses
 from moe_fragment.models.loss.chunked import chunked_head
 from moe_fragment.models.materialize import Weights, find_quantized, materialize

@@ -15,7 +15,6 @@ from deepspeed.module_inject import layers as autotp
 from torch import nn
 
 from moe_fragment.backends.deepspeed.tensor_parallel.plan import COLUMN, split_dimensions
-from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.tensor_parallel import TensorParallel
 from moe_fragment.models.materialize import Weights, materialize, share_reads
 
@@ -73,7 +72,7 @@ def split_model(
         if getattr(module, "attention_dropout", 0):
             _separate_dropout(module, parallel.rank, device)
     for experts in model.fragmented.layers:
-        getattr(experts.module, ATTRIBUTE).tensor_parallel = parallel
+        experts.module.dispatcher.tensor_parallel = parallel
     model.fragmented = replace(model.fragmented, tensor_parallel=parallel, unsplit=unsplit)
     return slices
 
