@@ -82,8 +82,11 @@ def guard_experts(model: nn.Module, name: str) -> None:
 
     Wrapped experts cannot be sharded over clusters. The hook catches adapters that are added after this call.
     """
-    model.get_submodule(name.rpartition(".")[0]).register_forward_pre_hook(partial(_check_block, name))
+    # A hook inside the decoder layer would keep that from being compiled by block.
+    path = re.split(r"\.\d+\.", name)[-1]
+    layer_name = name.removesuffix(f".{path}")
+    model.get_submodule(layer_name).register_forward_pre_hook(partial(_check_layer, name, path))
 
 
-def _check_block(name: str, block: nn.Module, _inputs: Any) -> None:
-    check_not_adapted(getattr(block, name.rpartition(".")[2]), name)
+def _check_layer(name: str, path: str, layer: nn.Module, _inputs: Any) -> None:
+    check_not_adapted(layer.get_submodule(path), name)

@@ -10,6 +10,7 @@ from moe_fragment.models.attention.sdpa_backends import avoid_cudnn_attention
 from moe_fragment.models.loss import micro_batch_losses
 from moe_fragment.models.router import router_load, routers
 from tests.compiling import compiling
+from tests.experts.test_shared_overlap import fragments, step
 from tests.models.test_packing import PACKED, UNPACKED
 from tests.models.test_regions import CallCounter, assert_close, count_calls, gradients, trainable
 
@@ -30,6 +31,14 @@ def test_blocks_keep_the_gradients_and_the_load():
     assert_close(actual, expected)
     assert [calls[name] for name in BLOCKS] == [2, 2, 2]
     assert torch.equal(router_load(model), 2 * load)
+
+
+def test_a_fragmented_model_runs_in_blocks():
+    clusters, models = fragments("fragment", "alone")
+    with compiling(models[0]):
+        set_runner(counter := CallCounter())
+        step(clusters, models)
+    assert {"attention and router", "experts", "experts' gradients"} <= counter.calls.keys()
 
 
 def test_no_module_is_patched():
