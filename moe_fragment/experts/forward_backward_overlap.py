@@ -18,6 +18,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 
@@ -45,9 +46,18 @@ class ForwardBackwardOverlap[T]:
     Args:
         lead: the length of the head start, as a number of pauses. With 0, forwards do not overlap each other.
         pauses: how many times one forward pauses in total.
+        forward_turn: returns a context manager that surrounds each turn of a forward, in the thread that waits for it.
     """
 
-    def __init__(self, device: torch.device, *, lead: int = 0, pauses: int = 0) -> None:
+    def __init__(
+        self,
+        device: torch.device,
+        *,
+        lead: int = 0,
+        pauses: int = 0,
+        forward_turn: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        self._forward_turn = forward_turn
         self._threads = ThreadPoolExecutor(
             2 if lead else 1, "forward", initializer=_set_device, initargs=(device,)
         )
@@ -138,8 +148,9 @@ class ForwardBackwardOverlap[T]:
         """
         while not forward.result.done() and (until is None or forward.segments < until):
             forward.segments += 1
-            forward.resume.release()
-            self._resume_backward.acquire()
+            with self._forward_turn():
+                forward.resume.release()
+                self._resume_backward.acquire()
         if forward.result.done() and not self._aborted:
             forward.result.result()  # Raise now: after a failure, later exchanges would be out of order.
 
