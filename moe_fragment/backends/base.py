@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,10 +13,11 @@ from torch.distributed.tensor import DTensor
 
 from moe_fragment.backends.reference import ReferenceModel
 from moe_fragment.data.batch import Batch
-from moe_fragment.fabric import FleetError
+from moe_fragment.fabric import FleetError, WaitClock
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.loss import Criterion, Losses, micro_batch_losses
 from moe_fragment.models.loss.terms import RouterLossSums
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import Gather, ShardedState, expert_name
 from moe_fragment.sync.sharded_state import Shared as Shared
@@ -49,6 +50,8 @@ class Backend(ABC):
             pipeline parallelism, it is only this rank's stage.
         accumulation: number of micro-batches per optimizer step.
         width: number of ranks over which gradients are averaged, including tensor-parallel ranks.
+        clock: times the passes. `StepExecutor` replaces it with the fabric's.
+        after_backward: called in the training thread after each micro-batch's backward pass.
     """
 
     interleave = 1
@@ -74,6 +77,15 @@ class Backend(ABC):
         self.wrapped, self.module, self.device = wrapped, module, device
         self.accumulation, self.width = accumulation, width
         self.fragmented: Fragmented = module.fragmented
+        self.clock = WaitClock()
+        self.after_backward: Callable[[], None] = lambda: None
+
+    @contextmanager
+    def backward_pass(self) -> Iterator[None]:
+        """Return the context in which to run the backward pass of one micro-batch."""
+        with self.clock.phases.phase(Phase.BACKWARD):
+            yield
+        self.after_backward()
 
     @abstractmethod
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
@@ -124,7 +136,8 @@ class Backend(ABC):
 
         def backward(index: int, losses: Losses) -> None:
             nonlocal tokens
-            self.backward(losses.total * factor, last=index + 1 == len(batches))
+            with self.backward_pass():
+                self.backward(losses.total * factor, last=index + 1 == len(batches))
             tokens += losses.tokens
             cross_entropy.add_(losses.cross_entropy.double())
             for router_loss in losses.router_losses:
@@ -138,7 +151,10 @@ class Backend(ABC):
         self, count: int, forward: Callable[[int], Losses], backward: Callable[..., None]
     ) -> None:
         for index in range(count):
-            backward(index, forward(index))
+            with self.clock.phases.phase(Phase.FORWARD):
+                losses = forward(index)
+            backward(index, losses)
+            del losses  # before the next forward pass allocates
 
     @torch.no_grad()
     def evaluate(self, batches: Sequence[Batch], criteria: Sequence[Criterion] = ()) -> tuple[float, float]:
@@ -147,7 +163,7 @@ class Backend(ABC):
         cross_entropy = torch.zeros((), dtype=torch.float64, device=self.device)
         self.wrapped.eval()
         for index, batch in enumerate(batches):
-            with self.fragmented.micro_batch(index, counted=False):
+            with self.clock.phases.phase(Phase.FORWARD), self.fragmented.micro_batch(index, counted=False):
                 losses = micro_batch_losses(
                     self.wrapped,
                     batch.to(self.device),

@@ -29,6 +29,7 @@ from torch.nn.parallel import DistributedDataParallel
 from moe_fragment.backends.base import Backend
 from moe_fragment.backends.buckets import run_in_buckets
 from moe_fragment.backends.torch_optimizer import TorchOptimizerState, trainable_parameters
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.sync.sharded_state import Gather, Shard, ShardedState
 
 
@@ -60,7 +61,8 @@ class PyTorchBackend(Backend):
         with self._state.collect_gradients():
             self._backpropagate(loss)
         if last and self.width > 1:
-            self._state.reduce_gradients()
+            with self.clock.phases.phase(Phase.REDUCE):
+                self._state.reduce_gradients()
 
     def _backpropagate(self, loss: torch.Tensor) -> None:
         (loss / self.accumulation).backward()

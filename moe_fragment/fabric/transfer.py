@@ -6,23 +6,25 @@ therefore measured with device events, from the last kernel before a wait to the
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 
 from moe_fragment._attribute_alias import Alias
+from moe_fragment.fabric.phase_clock import PhaseClock
+from moe_fragment.fabric.timestamp import Timestamp
+from moe_fragment.observe.step_time import LOCAL_WAIT, WAN_WAIT, Phase
 
 _POLL_S = 1e-4
 """How often to check, while waiting for a transfer, whether the accelerator is idle and can run deferred work."""
 
 
 class Filler(Protocol):
-    """A queue of deferred work, such as weight gradients, that can run while waiting for a transfer."""
+    """A queue of deferred backward work, such as weight gradients, that can run while waiting for a transfer."""
 
     def __len__(self) -> int: ...
 
@@ -30,28 +32,12 @@ class Filler(Protocol):
         """Run the next item of deferred work."""
 
 
-class Timestamp:
-    """A point in time: the host's current time or, on an accelerator, an event recorded on the current stream."""
-
-    def __init__(self, device: torch.device | None = None) -> None:
-        self._at_s = time.monotonic()
-        self._event: torch.Event | None = None
-        if device is not None and device.type != "cpu":
-            self._event = torch.Event(device, enable_timing=True)
-            self._event.record()
-
-    @property
-    def is_reached(self) -> bool:
-        """Whether the device has finished all work queued before this timestamp."""
-        return self._event is None or self._event.query()
-
-    def seconds_to(self, later: Timestamp) -> float:
-        """Return the seconds from this timestamp to `later`, waiting for the device to reach it."""
-        if self._event is None or later._event is None:
-            return later._at_s - self._at_s
-        if not later.is_reached:
-            later._event.synchronize()
-        return self._event.elapsed_time(later._event) / 1e3
+class _Wait(NamedTuple):
+    before: Timestamp
+    after: Timestamp
+    transfer_s: float | None
+    """The duration of the awaited transfer, or None for a wait within the cluster."""
+    phase: Phase | None
 
 
 @dataclass
@@ -69,8 +55,10 @@ class WaitClock:
     """The accelerator whose idle time is measured, or None to use the host's clock."""
     filler: Filler | None = None
     """Deferred work to run instead of blocking on a transfer."""
-    _queued: list[tuple[Timestamp, Timestamp, float | None]] = field(default_factory=list, repr=False)
-    """Waits whose device events are not yet resolved: (start, end, transfer duration or None if intra-cluster)."""
+    phases: PhaseClock = field(default_factory=PhaseClock, compare=False, repr=False)
+    """Times the work between the waits. Each wait is deducted from the phase that it interrupts."""
+    _queued: list[_Wait] = field(default_factory=list, repr=False)
+    """Waits whose device events are not yet resolved."""
     is_blocked: bool = field(default=False, compare=False, repr=False)
     """Whether the rank is waiting for another cluster at this moment. Other threads may read it."""
 
@@ -80,8 +68,8 @@ class WaitClock:
         On an accelerator, the times are measured with device events. This call blocks until those events complete.
         """
         # Once the last event has completed, no earlier one needs a wait.
-        for before, after, duration_s in reversed(self._queued):
-            self._record(before.seconds_to(after), duration_s)
+        for queued in reversed(self._queued):
+            self._record(queued)
         self._queued.clear()
         counted = WaitClock(self.exposed_s, self.hidden_s, self.local_s)
         self.exposed_s = self.hidden_s = self.local_s = 0.0
@@ -97,11 +85,12 @@ class WaitClock:
         before = Timestamp(self.device)
         while self.filler and not future.done():
             if before.is_reached:
-                self.filler.do_one()
+                with self.phases.phase(Phase.BACKWARD):
+                    self.filler.do_one()
                 before = Timestamp(self.device)
             else:
                 wait([future], _POLL_S)
-        with self.blocked():
+        with self.blocked(), self.phases.labelled(WAN_WAIT):
             result, duration_s = future.result()
         self._end_wait(before, duration_s)
         return result
@@ -113,7 +102,10 @@ class WaitClock:
         The wait counts as intra-cluster if `local` is True, and as cross-cluster otherwise.
         """
         before = Timestamp(self.device)
-        with nullcontext() if local else self.blocked():
+        with (
+            nullcontext() if local else self.blocked(),
+            self.phases.labelled(LOCAL_WAIT if local else WAN_WAIT),
+        ):
             yield
         self._end_wait(before, None if local else 0.0)
 
@@ -128,18 +120,20 @@ class WaitClock:
             self.is_blocked = was_blocked
 
     def _end_wait(self, before: Timestamp, duration_s: float | None) -> None:
-        after = Timestamp(self.device)
+        ended = _Wait(before, Timestamp(self.device), duration_s, self.phases.current)
         if self.device is None:
-            self._record(before.seconds_to(after), duration_s)
+            self._record(ended)
         else:
-            self._queued.append((before, after, duration_s))
+            self._queued.append(ended)
 
-    def _record(self, waited_s: float, duration_s: float | None) -> None:
-        if duration_s is None:
+    def _record(self, ended: _Wait) -> None:
+        waited_s = ended.before.seconds_to(ended.after)
+        self.phases.deduct(ended.phase, waited_s)
+        if ended.transfer_s is None:
             self.local_s += waited_s
             return
         self.exposed_s += waited_s
-        self.hidden_s += max(0.0, duration_s - waited_s)
+        self.hidden_s += max(0.0, ended.transfer_s - waited_s)
 
 
 class Transfer[T]:

@@ -32,6 +32,7 @@ from moe_fragment.integrations.patching import replaced
 from moe_fragment.integrations.rollouts import Rollouts, independent_sampling, works_in_rounds
 from moe_fragment.integrations.trainer_state import TrainerHistory, TrainerSnapshot
 from moe_fragment.models.fsdp_support import is_fully_sharded
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.runtime.between_steps import ModelUnavailableError
 from moe_fragment.runtime.global_weights import global_weights
 from moe_fragment.runtime.manager import FleetManager
@@ -316,7 +317,8 @@ class FleetTrainerMixin(Trainer):
         self.control.should_training_stop = True
 
     def _prepare_inputs(self, inputs: Any) -> Any:
-        inputs = super()._prepare_inputs(inputs)  # online trainers turn prompts into completions here
+        with self.fleet.fabric.clock.phases.phase(Phase.DATA):
+            inputs = super()._prepare_inputs(inputs)  # online trainers turn prompts into completions here
         return self._micro_batch_runner.observe(inputs)
 
     def _compute_kl_logps(self, *args: Any, **kwargs: Any) -> Any:

@@ -30,6 +30,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from moe_fragment.observe.step_time import Phase
+
 if TYPE_CHECKING:
     import numpy as np
     import numpy.typing as npt
@@ -121,6 +123,7 @@ SCALARS = (
     "local_wait_s",  # waiting for ranks of the same cluster
     "wan_wait_s",  # waiting for another cluster with nothing left to compute
     "wan_hidden_s",  # WAN transfer time overlapped with compute
+    *(phase.value for phase in Phase),  # parts of compute_s; only those that are known
     "remote_rows",  # token activations dispatched to other clusters, once per token and destination
     "local_pairs",  # (token, expert) pairs computed in this cluster for its own tokens
     "remote_pairs",  # (token, expert) pairs of this cluster's tokens computed elsewhere

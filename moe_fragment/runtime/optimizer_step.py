@@ -25,6 +25,7 @@ from moe_fragment.fabric.ballot import flatten, unflatten
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
 from moe_fragment.models.loss.terms import ROUTER_TERMS
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.runtime.spike_check import SpikeCheck
 from moe_fragment.runtime.traffic_budget import TrafficBudget, TrafficReport
 from moe_fragment.settings.sync import SyncConfig
@@ -73,6 +74,8 @@ class StepReport:
     cover this cluster's layers."""
     is_spike: bool = False
     """Whether the step was skipped although it was finite, because of `train.skip_spikes`."""
+    phase_s: Mapping[Phase, float] = field(default_factory=dict, hash=False)
+    """This rank's seconds in each phase that is known, without the waits inside it."""
 
     def plus(self, sync_s: float, clock: WaitClock) -> StepReport:
         """Return a copy of this report with the time spent in outer steps added.
@@ -86,6 +89,7 @@ class StepReport:
             wan_wait_s=self.wan_wait_s + clock.exposed_s,
             wan_hidden_s=self.wan_hidden_s + clock.hidden_s,
             local_wait_s=self.local_wait_s + clock.local_s,
+            phase_s={**self.phase_s, Phase.OUTER_STEP: max(0.0, sync_s - clock.exposed_s - clock.local_s)},
         )
 
 
@@ -161,6 +165,8 @@ class StepExecutor:
     ) -> None:
         self.engine = engine
         self.fabric = fabric
+        self.phases = fabric.clock.phases
+        engine.clock = fabric.clock
         if engine.device.type != "cpu":
             fabric.clock.device = engine.device
         self.sync = build_sync_strategy(
@@ -217,6 +223,7 @@ class StepExecutor:
         fabric = self.fabric
         self._started_s = time.monotonic()
         fabric.clock.reset()
+        self.phases.start(fabric.clock.device)
         with fabric.commit_scope(index) if self.sync.lockstep else fabric.local_commit_scope() as scope:
             self.sync.catch_up.begin_step(index)
             self.engine.fragmented.set_present_clusters(fabric.present)  # an evaluation may have changed them
@@ -231,6 +238,7 @@ class StepExecutor:
                 yield scope
             except BaseException:
                 self.is_in_step = False
+                self.phases.cancel()
                 raise
 
     @contextmanager
@@ -244,6 +252,10 @@ class StepExecutor:
 
     def reduce(self, index: int) -> ReducedGradients:
         """Let the strategy reduce the gradients across clusters. The experts' are completed during the transfer."""
+        with self.phases.phase(Phase.REDUCE):
+            return self._reduce(index)
+
+    def _reduce(self, index: int) -> ReducedGradients:
         flats = [
             self._summed_gradient(flat) if flat in self._trunk_flats else master[:0]
             for flat, master in enumerate(self.shards.masters())
@@ -254,7 +266,8 @@ class StepExecutor:
                 if flat not in self._trunk_flats:
                     flats[flat] = self._summed_gradient(flat)
             if self._delayed_wgrad is not None:
-                self._delayed_wgrad.add_to(flats)
+                with self.phases.phase(Phase.BACKWARD):
+                    self._delayed_wgrad.add_to(flats)
 
         norms = self.sync.reduce(flats, step=index, overlap=complete_experts)
         if self._overlapped_reduce is not None:
@@ -318,16 +331,17 @@ class StepExecutor:
         if outcome == OK and self.spike_check is not None:
             spike = self.spike_check.examine(vote.loss, scale.norm, vote.terms, vote.contributors)
             outcome = SKIPPED if spike else OK
-        if outcome == OK:
-            self.sync.scale_and_clip(gradients.flats, scale, self._clip_norm)
-            self.shards.set_gradients(gradients.flats)
-            self.shards.step()
-            self.balance.update(gradients.load_LE)
-            if self.budget is not None:
-                self.budget.update({cluster: ballot.traffic for cluster, ballot in vote.ballots.items()})
-        else:
-            self.shards.discard_step()
-        self.sync.finish_step(outcome == OK)
+        with self.phases.phase(Phase.OPTIMIZER):
+            if outcome == OK:
+                self.sync.scale_and_clip(gradients.flats, scale, self._clip_norm)
+                self.shards.set_gradients(gradients.flats)
+                self.shards.step()
+                self.balance.update(gradients.load_LE)
+                if self.budget is not None:
+                    self.budget.update({cluster: ballot.traffic for cluster, ballot in vote.ballots.items()})
+            else:
+                self.shards.discard_step()
+            self.sync.finish_step(outcome == OK)
         if outcome == FAILED:
             self.statistics.drain()
         self.is_in_step = False
@@ -351,7 +365,6 @@ class StepExecutor:
             torch.accelerator.current_stream(self.engine.device).synchronize()
         elapsed_s = time.monotonic() - self._started_s
         clock = self.fabric.clock.reset()
-        stage = self.engine.times
         own = vote.ballots[self.fabric.cluster]
         ballots = vote.ballots.values()
         routed_terms = own.terms if self.engine.shared is None else vote.terms
@@ -369,8 +382,9 @@ class StepExecutor:
             step_s=elapsed_s,
             wan_wait_s=clock.exposed_s,
             wan_hidden_s=clock.hidden_s,
-            local_wait_s=clock.local_s + (stage.until_s - stage.busy_s if stage is not None else 0.0),
-            stage=stage,
+            local_wait_s=clock.local_s,
+            phase_s=self.phases.stop(),
+            stage=self.engine.times,
             contributors=vote.contributors,
             exclusions=tuple(find_exclusions(health)) if blames else (),
             router_losses={

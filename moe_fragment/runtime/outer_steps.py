@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import OK, FleetError
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.replicas.policy import ReplicaPolicy
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
@@ -55,7 +56,7 @@ class OuterSteps:
         self._replicas.after_step(step, is_last=is_last)
         tokens = report.cluster_tokens * (report.outcome == OK)
         executor.sync.mark_unsynced()
-        with self._recording_data(is_final=is_last):
+        with self._recording_data(is_final=is_last), executor.phases.labelled(Phase.OUTER_STEP.label):
             if is_last:
                 syncs = self._sync_everything(tokens)
             else:

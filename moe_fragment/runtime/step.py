@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from types import TracebackType
 from typing import Any, Protocol
 
@@ -14,6 +14,7 @@ from moe_fragment.backends.objective import LossFunction, LossUnit, MicroBatch, 
 from moe_fragment.backends.totals import DeviceTotals, LossTotals
 from moe_fragment.data.collated import BatchGroup
 from moe_fragment.fabric import FAILED, OK, FleetError
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
 from moe_fragment.sync.report import SyncReport
 
@@ -82,6 +83,9 @@ class Step:
         self._read = read
         self._scope = scope
         """Leaving this context runs the remaining stages of `StepRunner.train_step`."""
+        self._phases = executor.phases
+        self._forward = ExitStack()
+        """Holds the forward phase of a script, from `batches` handing out a micro-batch until its `backward`."""
         self._backwards = 0
         self._backward_totals = DeviceTotals()
         self._is_open = False
@@ -107,6 +111,7 @@ class Step:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         self._is_open = False
+        self._forward.close()
         try:
             with self._scope:
                 self._scope = nullcontext()  # the stages run once
@@ -130,7 +135,8 @@ class Step:
         batches = self._read([(first, end) if first < end else (0, 1) for first, end in self._ranges])
         with self._backend.direct_calls():
             for index, (batch, (first, end)) in enumerate(zip(batches, self._ranges, strict=True)):
-                with self._backend.fragmented.micro_batch(index, counted=first < end):
+                with self._backend.fragmented.micro_batch(index, counted=first < end), self._forward:
+                    self._forward.enter_context(self._phases.phase(Phase.FORWARD))
                     yield batch
 
     def backward(
@@ -149,6 +155,11 @@ class Step:
             raise RuntimeError("step.backward() was called outside the step; call it inside `with step:`")
         if self._backwards == len(self._ranges):
             raise self._count_error(self._backwards + 1)
+        if (
+            self._phases.current is not Phase.FORWARD
+        ):  # The script has not taken this micro-batch from `batches`.
+            self._phases.omit(Phase.FORWARD)
+        self._forward.close()
         first, end = self._ranges[self._backwards]
         if tokens is None:
             tokens = 1 if samples is None else samples
@@ -156,7 +167,8 @@ class Step:
         weight = _as_count((tokens if samples is None else samples) if first < end else 0)
         self._backwards += 1
         scale = weight.double() * self._backend.accumulation / self._expected_tokens
-        self._backend.backward(loss.float() * scale.float(), last=self._backwards == len(self._ranges))
+        with self._backend.backward_pass():
+            self._backend.backward(loss.float() * scale.float(), last=self._backwards == len(self._ranges))
         if self._backend.reports_loss:
             summed = loss.detach().double() * weight
             self._backward_totals.add(_as_count(tokens) * (weight != 0), summed, weight, {})

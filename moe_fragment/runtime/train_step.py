@@ -30,6 +30,7 @@ from moe_fragment.backends.totals import LossTotals
 from moe_fragment.checkpoint.rng_state import random_state, restore_random_state
 from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.observe import STEP_DISCARDED
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.data_plan import RunData
 from moe_fragment.runtime.hooks import HookDispatcher
@@ -146,7 +147,8 @@ class StepRunner:
         return is_idle
 
     def _read(self, ranges: Ranges) -> list[Any]:
-        return self._recorder.logger.integrity.read(partial(self._data.read, self._assignment, ranges))
+        with self._executor.phases.phase(Phase.DATA):
+            return self._recorder.logger.integrity.read(partial(self._data.read, self._assignment, ranges))
 
     def _pass_step(self) -> None:
         """Advance the step counter without training, as a returning cluster does until it has the global weights."""

@@ -18,6 +18,7 @@ from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.peft_support import unwrap_peft
 from moe_fragment.models.save_guard import is_sharded
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
 from moe_fragment.runtime.inference.lockstep import Lockstep
 from moe_fragment.runtime.inference.peers import Peers, PeersBetweenSteps, PeersInStep
@@ -78,7 +79,13 @@ class Inference:
             self._lockstep.serve(nested=True)
             return
         self._check_supported()
-        with self._saving_on_failure(), torch.no_grad(), avoid_cudnn_attention(), ExitStack() as cleanup:
+        with (
+            self._fabric.clock.phases.phase(Phase.INFERENCE),
+            self._saving_on_failure(),
+            torch.no_grad(),
+            avoid_cudnn_attention(),
+            ExitStack() as cleanup,
+        ):
             peers = self._find_peers()
             self._enter_eval_mode(cleanup, local=peers is None)
             if peers is None and not self._spans_ranks():

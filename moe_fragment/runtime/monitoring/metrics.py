@@ -12,6 +12,7 @@ import torch
 from moe_fragment.experts import ExpertStatistics
 from moe_fragment.fabric import Fabric
 from moe_fragment.observe import CHANNELS
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.observe.writer import WanBytes
 from moe_fragment.planning.cost_model.throughput import bubble_fraction
 from moe_fragment.runtime.monitoring.utilization import UtilizationMeter
@@ -93,9 +94,10 @@ def measure(
     own_usage = torch.tensor([] if utilization is None else utilization.observe(), dtype=torch.float64)
     usage_R = own_usage.new_zeros(fabric.local_ranks, len(own_usage))
     usage_R[fabric.local_rank] = own_usage
-    parts += [torch.tensor(receiving_C), observations, usage_R]
+    phases = _phase_times(report)
+    parts += [torch.tensor(receiving_C), observations, usage_R, phases]
     total = fabric.cluster_sum(torch.cat([part.double().reshape(-1) for part in parts]))
-    sums, wan_sum, traffic, load, chosen, times, receiving, observed, usage = total.split(
+    sums, wan_sum, traffic, load, chosen, times, receiving, observed, usage, phase_sums = total.split(
         [part.numel() for part in parts]
     )
     ranks, step_s, wan_wait_s, hidden_s, local_s, sync_s, *pair_sums, rows, framing_sum = sums[:11].tolist()
@@ -108,6 +110,7 @@ def measure(
         "wan_wait_s": wan_wait_s / ranks,
         "wan_hidden_s": hidden_s / ranks,
         "sync_s": sync_s / ranks,
+        **_phase_metrics(phase_sums.view_as(phases), ranks),
         "remote_rows": rows,
         "local_pairs": local_pairs,
         "remote_pairs": remote_pairs,
@@ -143,6 +146,21 @@ def measure(
         chosen.view(statistics.chosen_LSK.shape).long().numpy() if chosen.numel() else None,
         observed.view(observations.shape),
     )
+
+
+def _phase_times(report: StepReport) -> torch.Tensor:
+    """Return a [phases, 2] tensor with this rank's seconds in each phase, and 1 if it has timed that phase."""
+    rows = [(report.phase_s.get(phase, 0.0), phase in report.phase_s) for phase in Phase]
+    return torch.tensor(rows, dtype=torch.float64)
+
+
+def _phase_metrics(sums: torch.Tensor, ranks: float) -> dict[str, float]:
+    """Return the mean seconds of the phases that any rank has timed, given the ranks' sum of `_phase_times`."""
+    return {
+        phase.value: seconds / ranks
+        for phase, (seconds, timed) in zip(Phase, sums.tolist(), strict=True)
+        if timed
+    }
 
 
 def _stage_times(fabric: Fabric, report: StepReport) -> torch.Tensor:

@@ -18,7 +18,17 @@ from typing import Any
 import torch
 from deepspeed.accelerator import get_accelerator
 from deepspeed.pipe import PipelineModule, TiedLayerSpec
-from deepspeed.runtime.pipe.schedule import BackwardPass, ForwardPass, OptimizerStep
+from deepspeed.runtime.pipe.schedule import (
+    BackwardPass,
+    ForwardPass,
+    OptimizerStep,
+    RecvActivation,
+    RecvGrad,
+    ReduceGrads,
+    ReduceTiedGrads,
+    SendActivation,
+    SendGrad,
+)
 from deepspeed.utils import groups
 from torch import nn
 
@@ -35,10 +45,14 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     trained_weight,
 )
 from moe_fragment.data.batch import Batch
-from moe_fragment.fabric.transfer import Timestamp
+from moe_fragment.fabric.timestamp import Timestamp
 from moe_fragment.models.loss import Criterion
 from moe_fragment.models.token_rows import trained_attribute
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.optim.muon_parameters import MatrixLayout
+
+_STAGE_WAITS = (SendActivation, RecvActivation, SendGrad, RecvGrad, ReduceTiedGrads)
+"""The instructions that block until another stage is ready."""
 
 
 class _TiedEmbeddingSpec(TiedLayerSpec):
@@ -116,8 +130,12 @@ class PipelineClusterEngine(ClusterEngine):
         methods = engine._INSTRUCTION_MAP
         engine._INSTRUCTION_MAP = {
             **methods,
-            ForwardPass: self._timed(methods[ForwardPass]),
-            BackwardPass: self._timed(self._counted(methods[BackwardPass])),
+            **{kind: _within(lambda: self.clock.waiting(local=True), methods[kind]) for kind in _STAGE_WAITS},
+            ForwardPass: _within(
+                lambda: self.clock.phases.phase(Phase.FORWARD), self._timed(methods[ForwardPass])
+            ),
+            BackwardPass: _within(self.backward_pass, self._timed(self._counted(methods[BackwardPass]))),
+            ReduceGrads: _within(lambda: self.clock.phases.phase(Phase.REDUCE), methods[ReduceGrads]),
             OptimizerStep: lambda _: None,  # `step` runs it after the commit vote
         }
 
@@ -179,6 +197,18 @@ class PipelineClusterEngine(ClusterEngine):
         super().destroy()
         # A later call of `deepspeed.initialize` by the user would otherwise inherit this pipeline's groups.
         groups.mpu = None
+
+
+def _within(
+    context: Callable[[], contextlib.AbstractContextManager[None]], execute: Callable[..., None]
+) -> Callable[..., None]:
+    """Return an instruction of DeepSpeed's schedule that runs `execute` inside `context()`."""
+
+    def instruction(engine: Any, **options: Any) -> None:
+        with context():
+            execute(engine, **options)
+
+    return instruction
 
 
 class PrunedStage:
