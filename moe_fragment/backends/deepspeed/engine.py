@@ -16,6 +16,7 @@ from moe_fragment.backends.deepspeed.zero import ZeroShards
 from moe_fragment.experts.cross_cluster import YIELDS_PER_LAYER
 from moe_fragment.experts.forward_backward_overlap import ForwardBackwardOverlap
 from moe_fragment.models.loss import Losses
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.optim.state_layout import StateLayout
 from moe_fragment.schema import ConfigError
@@ -66,7 +67,12 @@ class ClusterEngine(Backend):
             for layer in self.fragmented.layers:
                 layer.module.dispatcher.local_last = interleave > 1
             pauses = YIELDS_PER_LAYER * interleave * len(self.fragmented.layers)
-            self._forward_overlap = ForwardBackwardOverlap(self.device, lead=interleave // 2, pauses=pauses)
+            self._forward_overlap = ForwardBackwardOverlap(
+                self.device,
+                lead=interleave // 2,
+                pauses=pauses,
+                forward_turn=lambda: self.clock.phases.phase(Phase.FORWARD),
+            )
         self.matrices = matrices
         self.optimizer_name = "adamw" if matrices is None else "muon"
         self.state_layouts: Sequence[StateLayout] = ()

@@ -26,6 +26,7 @@ from moe_fragment.backends.deepspeed.pipeline.engine import PipelineClusterEngin
 from moe_fragment.backends.deepspeed.pipeline.stage_forward import MicroBatches, StageForward
 from moe_fragment.data.batch import Batch
 from moe_fragment.models.loss import Criterion
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.optim.muon_parameters import MatrixLayout
 
 
@@ -53,8 +54,10 @@ class CrossClusterEngine(ClusterEngine):
         with self._boundary.open(batches, training=True):
             for index in range(len(batches)):
                 while work.num_started < min(len(batches), index + 1 + self._boundary.behind):
-                    losses.append(self.deepspeed(work.batches[work.num_started].input_ids))
-                self.backward(losses.popleft(), last=index + 1 == len(batches))
+                    with self.clock.phases.phase(Phase.FORWARD):
+                        losses.append(self.deepspeed(work.batches[work.num_started].input_ids))
+                with self.backward_pass():
+                    self.backward(losses.popleft(), last=index + 1 == len(batches))
         loss, self.router_losses = work.router_sums.read_with(work.cross_entropy)
         return work.tokens, loss
 
@@ -62,7 +65,7 @@ class CrossClusterEngine(ClusterEngine):
     def evaluate(self, batches: Sequence[Batch], criteria: Sequence[Criterion] = ()) -> tuple[float, float]:
         self.deepspeed.eval()
         work = self._begin(batches, 1.0, criteria)
-        with self._boundary.open(batches, training=False):
+        with self._boundary.open(batches, training=False), self.clock.phases.phase(Phase.FORWARD):
             for batch in work.batches:
                 self.deepspeed(batch.input_ids)
         return work.tokens, float(work.cross_entropy)
