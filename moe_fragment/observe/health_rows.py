@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from moe_fragment.observe.step_time import PARTS
 from moe_fragment.prose import join_names
 from moe_fragment.units import format_duration
 
 Row = tuple[str, str]
 """A label and a text. The label is empty if the row continues the previous one."""
 _SOURCES_PER_ROW = 4
+_PARTS_PER_ROW = 4
+_SMALLEST_SHARE = 0.005
+"""Parts of a step that would read 0 % are not shown."""
 
 
 def health_rows(health: Mapping[str, Any]) -> tuple[Row, ...]:
     """Return a row for everything that is known."""
-    return (*training_rows(health), *remaining_rows(health), *backup_rows(health))
+    return (*training_rows(health), *step_time_rows(health), *remaining_rows(health), *backup_rows(health))
 
 
 def training_rows(health: Mapping[str, Any]) -> Iterator[Row]:
@@ -32,6 +36,14 @@ def training_rows(health: Mapping[str, Any]) -> Iterator[Row]:
         yield "experts", "{dead:,} of {total:,} dead, {overloaded:,} overloaded".format(**experts)
     if health.get("mfu"):
         yield "MFU", f"{100 * health['mfu']:.1f} %"
+
+
+def step_time_rows(health: Mapping[str, Any]) -> Iterator[Row]:
+    """Describe each cluster's recent step time, and its parts from the largest to the smallest."""
+    clusters = health.get("step_time") or {}
+    return _labelled(
+        "step time", (line for name, times in clusters.items() for line in _step_time_lines(name, times))
+    )
 
 
 def remaining_rows(health: Mapping[str, Any]) -> Iterator[Row]:
@@ -52,6 +64,21 @@ def backup_rows(health: Mapping[str, Any]) -> Iterator[Row]:
 def _labelled(label: str, lines: Iterable[str]) -> Iterator[Row]:
     for number, line in enumerate(lines):
         yield "" if number else label, line
+
+
+def _step_time_lines(cluster: str, times: Mapping[str, Any]) -> Iterator[str]:
+    step_s = times["step_s"]
+    gap_s = times["between_steps_s"] or 0.0
+    gap = f", and {format_duration(gap_s)} between steps" if gap_s >= _SMALLEST_SHARE * step_s else ""
+    yield f"{cluster}: {format_duration(step_s)}{gap}"
+    shares = {label: times["parts"].get(key, 0.0) / step_s for label, key in PARTS.items()}
+    cells = [
+        f"{label} {100 * share:.0f} %"
+        for label, share in sorted(shares.items(), key=lambda item: -item[1])
+        if share > _SMALLEST_SHARE
+    ]
+    for start in range(0, len(cells), _PARTS_PER_ROW):
+        yield "  " + ", ".join(cells[start : start + _PARTS_PER_ROW])
 
 
 def _cost_lines(cost: Mapping[str, Any]) -> Iterator[str]:

@@ -39,6 +39,10 @@ class ClusterTail:
         self.rows: dict[int, Row] = {}
         """The metrics of the latest steps, by step."""
         self.step = 0
+        self.resumed_step = 0
+        """The step from which the cluster last resumed, if that was recent."""
+        self.gaps_s: dict[int, float] = {}
+        """The time between each recent step and the one before, by step."""
         self._intervals: list[tuple[float, float]] = []
         """The input tokens of recent steps, each with the time since the step before."""
         pauses = [event["time"] for event in self.events if event.get("kind") == WAITING]
@@ -46,10 +50,15 @@ class ClusterTail:
         for row in _read(directory, METRICS_FILE):
             if "resume_step" in row:
                 self.step, previous = row["resume_step"], None
+                self.resumed_step = self.step
+                self.gaps_s = {}
                 self.rows = {step: kept for step, kept in self.rows.items() if step <= self.step}
                 continue
             if previous is not None and not any(previous["time"] <= at <= row["time"] for at in pauses):
                 self._intervals.append((input_tokens(row), row["time"] - previous["time"]))
+                self.gaps_s[row["step"]] = max(
+                    0.0, row["time"] - previous["time"] - (row.get("step_s") or 0.0)
+                )
             self.step, previous = row["step"], row
             self.rows[self.step] = row
         self.last: Row = self.rows[max(self.rows)] if self.rows else {}

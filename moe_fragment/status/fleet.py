@@ -50,6 +50,8 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     * `evaluations`: the same for all evaluations so far, oldest first.
     * `sources`: the latest validation loss of each corpus. `mfu`: the fleet's recent value, from 0 to 1.
     * `experts`: their `total` in all layers, and how many were `dead` or `overloaded` in the last 20 steps.
+    * `step_time`: by cluster, the mean `step_s` of its last `steps`, the seconds of its `parts` (see
+      `observe.step_time`), and the further `between_steps_s` for logging, evaluations and saves.
     * `backups`: by cluster, the `step`, `holder`, `holder_absent`, `age_s` and `steps_behind` of its newest expert
       backup, or None if it needs one and has none.
     * `cost_left`: the `usd` that the present clusters cost until the end, as `rent_usd` and `traffic_usd`. The rent of
@@ -197,6 +199,7 @@ _EMPTY: dict[str, Any] = {
     "experts": None,
     "mfu": None,
     "sources": {},
+    "step_time": {},
     "backups": {},
     "early_stop": None,
     "evaluations": [],

@@ -1,4 +1,4 @@
-"""The signs of training's health besides its loss: the experts' load, the loss per source and MFU."""
+"""The signs of training's health besides its loss: the experts' load, the loss per source, MFU and the step time."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from moe_fragment.observe.expert_balance import expert_balance
 from moe_fragment.observe.follow import input_tokens
 from moe_fragment.observe.layout import LOSS_METRIC
 from moe_fragment.status.cluster import ClusterTail
+from moe_fragment.status.step_time import describe_step_time
 
 
 def describe_health(logs: Sequence[ClusterTail], evaluation: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keys `experts`, `sources` and `mfu` of `fleet_status`. `logs` are those of the present clusters."""
+    """Return the keys `experts`, `sources`, `mfu` and `step_time` of `fleet_status` for the present clusters."""
     balance = expert_balance({log.directory: log.step for log in logs})
     return {
         "experts": None if balance is None else asdict(balance),
@@ -24,6 +25,7 @@ def describe_health(logs: Sequence[ClusterTail], evaluation: Mapping[str, Any]) 
             if key.startswith(LOSS_METRIC) and key.endswith("/loss")
         },
         "mfu": _fleet_mfu(logs),
+        "step_time": {log.directory.name: times for log in logs if (times := describe_step_time(log))},
     }
 
 

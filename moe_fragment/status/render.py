@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from moe_fragment.observe.health_rows import backup_rows, remaining_rows, training_rows
+from moe_fragment.observe.health_rows import backup_rows, remaining_rows, step_time_rows, training_rows
 from moe_fragment.prose import join_names
 from moe_fragment.status.samples import render_samples
 from moe_fragment.units import format_duration
@@ -60,6 +60,7 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if status["tokens_per_s"]:
         suffix = " (emulated links)" if status["emulated"] else ""
         yield "throughput", f"{status['tokens_per_s']:,.0f} tokens/s{suffix}"
+    yield from step_time_rows(status)
     yield from remaining_rows(status)
     if remote is None or remote["address"] != status["location"]:
         yield "safe checkpoint", _checkpoint(status["checkpoint"])

@@ -10,7 +10,18 @@ from moe_fragment.status.sources import DirectorySource
 if TYPE_CHECKING:
     from moe_fragment.observe.runlog import RunLog
 
-_KEYS = ("state", "step", "evaluation", "sources", "experts", "mfu", "time_left_s", "cost_left", "backups")
+_KEYS = (
+    "state",
+    "step",
+    "evaluation",
+    "sources",
+    "experts",
+    "mfu",
+    "step_time",
+    "time_left_s",
+    "cost_left",
+    "backups",
+)
 
 
 def read_health(log: RunLog) -> dict[str, Any]:

@@ -19,6 +19,7 @@ import pandas as pd
 from moe_fragment.observe import RunLog
 from moe_fragment.observe.absences import Absence, find_absences
 from moe_fragment.observe.layout import METRICS_FILE, SCHEMA_FILE
+from moe_fragment.observe.step_time import Phase
 from moe_fragment.remote_storage.address import remote_address
 from moe_fragment.remote_storage.run_log import has_remote_log
 from moe_fragment.viz.charts import Floats
@@ -36,10 +37,12 @@ SUMMED = (
     "remote_pairs",
     "local_pairs",
     "input_tokens",
+    *(phase.value for phase in Phase),
 )
 """Logged metrics that are summed over each bin of steps."""
 # Derived sums: steps `recorded` and `absent`, token-weighted `losses`, and tokens with a finite loss (`learned`).
-_NAMES = (*SUMMED, "recorded", "losses", "learned", "absent")
+# `unsplit_s` is the compute time of steps that were logged without phases.
+_NAMES = (*SUMMED, "recorded", "losses", "learned", "absent", "unsplit_s")
 _BLOCK = 4096
 """Steps of WAN traffic read at a time. This bounds memory, since each step has an entry per cluster pair."""
 _MAX_LAG = 10 * MAX_POINTS
@@ -148,7 +151,9 @@ def read_progress(log: RunLog, since: int = 0) -> Progress:
         for name in (*SUMMED, "loss", "time")
     }
     known = np.isfinite(measured["loss"])
+    has_phases = np.any([measured[phase] > 0 for phase in Phase], axis=0)
     measured |= {
+        "unsplit_s": np.where(has_phases, 0.0, measured["compute_s"]),
         # Older logs count only tokens with a loss.
         "input_tokens": np.where(measured["input_tokens"] > 0, measured["input_tokens"], measured["tokens"]),
         "recorded": np.ones(len(frame)),

@@ -9,6 +9,7 @@ import pandas as pd
 
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED, SYNC_FAILED, SYNC_POISONED, SYNC_REFUSED
 from moe_fragment.observe.layout import COORDINATOR_OUTAGE, GONE, MASKED, PEER_RESTORED, REPLICAS, WAITING
+from moe_fragment.observe.step_time import COMPUTE, OTHER, PARTS, WAITS, WAN_WAIT, Phase
 from moe_fragment.observe.tables import emulated_suffix
 from moe_fragment.units import format_duration, format_size
 from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, Mark, TableChart, floats
@@ -16,7 +17,7 @@ from moe_fragment.viz.data.progress import Progress, evaluation_curve, ratio
 from moe_fragment.viz.render import palette
 
 LOSS = "loss (nats per token)"
-_ROUTINE = ("checkpoint", "evaluation", "samples", "stages", "uploaded")
+_ROUTINE = ("checkpoint", "evaluation", "samples", "stages", "traced", "uploaded")
 _FAILURES = (
     STEP_DISCARDED,
     STEP_SKIPPED,
@@ -42,8 +43,9 @@ _CHANNEL_LABELS = {
     "trunk": "trunk sync",
     "heal": "expert backups and state for rejoining clusters (heal)",
 }
-TIMES = {"compute": "compute_s", "local wait": "local_wait_s", "WAN wait": "wan_wait_s"}
-"""The logged metric behind each component of the step time breakdown."""
+TIMES = {COMPUTE: PARTS[COMPUTE], **WAITS}
+"""The logged metric behind each component of the step time, without the phases of compute."""
+_WORK = {**{phase.label: phase.value for phase in Phase}, COMPUTE: "unsplit_s"}
 
 
 def loss(
@@ -90,7 +92,7 @@ def _loss_caption(progress: Progress, selected: Sequence[int], held_out: Floats)
 def step_times(
     progress: Progress, clusters: Sequence[str], selected: Sequence[int], *, emulated: bool
 ) -> Bars:
-    """Plot each selected cluster's mean step time, split into compute, waiting and other time.
+    """Plot each selected cluster's mean step time, split into its phases, waits and other time.
 
     A label beside each bar gives the communication time that overlapped with compute.
     """
@@ -98,11 +100,12 @@ def step_times(
         name: ratio(progress.metric(name).sum(axis=0), progress.metric("recorded").sum(axis=0))[
             list(selected)
         ]
-        for name in ("step_s", "wan_hidden_s", *TIMES.values())
+        for name in ("step_s", "wan_hidden_s", *_WORK.values(), *WAITS.values())
     }
-    parts = {label: np.nan_to_num(mean_C[name]) for label, name in TIMES.items()}
+    parts = {label: np.nan_to_num(mean_C[name]) for label, name in {**_WORK, **WAITS}.items()}
+    parts = {label: seconds for label, seconds in parts.items() if label in WAITS or seconds.any()}
     first = int(progress.steps[0] - progress.count[0]) + 1 if len(progress) else 0
-    parts["other"] = np.clip(np.nan_to_num(mean_C["step_s"]) - sum(parts.values()), 0.0, None)
+    parts[OTHER] = np.clip(np.nan_to_num(mean_C["step_s"]) - sum(parts.values()), 0.0, None)
     return Bars(
         title="Step time"
         + (f", mean over steps {first:,} to {progress.steps[-1]:,}" if first else "")
@@ -125,8 +128,9 @@ def _time_caption(parts: Mapping[str, Floats]) -> str:
     total = sum(seconds.values())
     if not total:
         return ""
-    waits = seconds["WAN wait"] / total
-    return f"{seconds['compute'] / total:.0%} compute, {waits:.0%} waiting for other clusters."
+    compute = sum(seconds.get(label, 0.0) for label in _WORK) / total
+    waits = seconds[WAN_WAIT] / total
+    return f"{compute:.0%} compute, {waits:.0%} waiting for other clusters."
 
 
 def bar_limits(parts: Iterable[Floats], factor: float) -> tuple[float, float] | None:

@@ -7,6 +7,8 @@ and without colour vision deficiency (Nunez et al., PLoS ONE 13, 2018).
 
 from __future__ import annotations
 
+from moe_fragment.observe import step_time
+
 PAPER = "#ffffff"  # background
 INK = "#1f1f1f"  # text and single curves
 QUIET = "#555555"  # secondary text
@@ -66,7 +68,19 @@ _LINKS = {
     "#537abb": "#67d5f5",
     "#1a4268": "#7b8dab",
 }
-_PARTS = {"#47707d": "#8eb9c7", "#c08843": "#eac992", "#8c232e": "#e05860", "#968a80": "#88999c"}
+_PARTS = {
+    "#b05008": "#b04408",
+    "#5c0808": "#f88c08",
+    "#808cec": "#8c98f8",
+    "#2c508c": "#145cc8",
+    "#685cd4": "#c8e0f8",
+    "#500850": "#b03874",
+    "#08148c": "#4480bc",
+    "#47707d": "#8eb9c7",
+    "#c08843": "#eac992",
+    "#8c232e": "#e05860",
+    "#968a80": "#88999c",
+}
 _CHANNELS = {"#513c96": "#7d80df", "#b37ebf": "#d4b6eb", "#915c08": "#bda929", "#d36757": "#f99f90"}
 _EVENTS = {"#ac2536": "#f85360", "#37911f": "#96cf4f", "#888376": "#92a39f"}
 _PLANS = {
@@ -105,7 +119,7 @@ KINDS = {
 DARK = {light: dark for colours in (_NEUTRALS, _USES, *KINDS.values()) for light, dark in colours.items()}
 """The dark-theme replacement for every light-theme colour."""
 
-PARTS = dict(zip(("compute", "local wait", "WAN wait", "other"), _PARTS, strict=True))
+PARTS = dict(zip(step_time.PARTS, _PARTS, strict=True))
 """Colours of the components of the step time breakdown."""
 CHANNELS = dict(zip(("dispatch", "combine", "trunk", "heal"), _CHANNELS, strict=True))
 """Colours of the WAN traffic channels."""

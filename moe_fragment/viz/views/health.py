@@ -23,7 +23,7 @@ _CELL = "padding: 0 1.5em 0 0; text-align: left; vertical-align: top; font-weigh
 
 
 class HealthPanel(widgets.HTML):
-    """Shows the loss per source, the experts' load, MFU, the time and money left, and the backups, as `status` does."""
+    """Shows the loss per source, the experts' load, MFU, step time, what is left, and backups, as `status` does."""
 
     value: str
 
