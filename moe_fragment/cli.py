@@ -12,6 +12,7 @@ import typer
 
 from moe_fragment import __version__
 from moe_fragment.commands import (
+    Interrupted,
     Json,
     Overrides,
     Quiet,
@@ -38,6 +39,7 @@ from moe_fragment.commands.retire import retire
 from moe_fragment.commands.rollback import rollback
 from moe_fragment.commands.script import ScriptCommand
 from moe_fragment.commands.status import status
+from moe_fragment.commands.trace import trace
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.launch.start_method import default_to_fork
 
@@ -243,6 +245,7 @@ _COMMANDS: tuple[Callable[..., None], ...] = (
         status,
         report,
         diagnose,
+        trace,
     ),
     *(place, export, notebooks, coordinator, join, jobs, collect),
 )
@@ -293,6 +296,9 @@ def main() -> None:
     except RuntimeError as error:
         _print_error(error)
         sys.exit(1)
+    except Interrupted as interrupt:
+        sys.stderr.write(f"moe-fragment: interrupted; {interrupt}\n")
+        sys.exit(_INTERRUPTED)
     except SystemExit as exit_request:
         if exit_request.code == _INTERRUPTED:
             sys.stderr.write(

@@ -112,6 +112,11 @@ def fibre_delay(distance_km: float) -> float:
     return distance_km * 5 / 1e6
 
 
+def from_microseconds(duration_us: float) -> float:
+    """Convert a time in a Chrome trace to seconds."""
+    return duration_us / 1e6
+
+
 def whole_gib(size_bytes: float) -> int:
     """Convert bytes to GiB, rounding up."""
     return math.ceil(size_bytes / 2**30)

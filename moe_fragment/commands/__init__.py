@@ -32,6 +32,10 @@ ParentPid = Annotated[
 Quiet = Annotated[bool, typer.Option("--quiet", help="Do not show progress.")]
 
 
+class Interrupted(Exception):
+    """Ctrl-C has ended a command that has nothing to resume. The message says what goes on without it."""
+
+
 def print_json(value: Any) -> None:
     """Print a command's result as JSON on standard output."""
     print(json.dumps(value, indent=2, default=str), flush=True)
@@ -74,6 +78,14 @@ Run = Annotated[
     typer.Argument(
         metavar="RUN",
         help="Run directory, several clusters' directories of one run, or the run's address in remote storage.",
+        autocompletion=run_directories,
+    ),
+]
+RunLocation = Annotated[
+    str,
+    typer.Argument(
+        metavar="RUN",
+        help="Run directory, or the run's address in remote storage.",
         autocompletion=run_directories,
     ),
 ]

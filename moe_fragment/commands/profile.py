@@ -30,7 +30,8 @@ def profile(
     """Benchmark a fleet's compute and network for the planner.
 
     Starts the clusters as `launch` does and measures a few training steps, matmul throughput, the network inside each
-    cluster, and every link in both directions. `plan` prefers these results to its hardware catalogue.
+    cluster, and every link in both directions. `plan` prefers these results to its hardware catalogue. To
+    record a running job with the PyTorch profiler, use `trace`.
 
     \b
       moe-fragment profile recipe.yaml topology=fleet.yaml --write

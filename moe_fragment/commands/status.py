@@ -2,24 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import typer
-
-from moe_fragment.commands import Json, print_json, run_directories
+from moe_fragment.commands import Json, RunLocation, print_json
 
 
-def status(
-    run: Annotated[
-        str,
-        typer.Argument(
-            metavar="RUN",
-            help="Run directory, or the run's address in remote storage.",
-            autocompletion=run_directories,
-        ),
-    ],
-    as_json: Json = False,
-) -> None:
+def status(run: RunLocation, as_json: Json = False) -> None:
     """Show who is training, the step, loss and time left.
 
     Also shows the throughput, the step from which the run would resume, and all restorable steps.

@@ -23,6 +23,7 @@ from moe_fragment.remote_storage.bucket import Bucket
 from moe_fragment.remote_storage.events import report_event
 from moe_fragment.remote_storage.heartbeat import send_heartbeats
 from moe_fragment.remote_storage.process import GAVE_UP
+from moe_fragment.remote_storage.trace_relay import relay_traces
 from moe_fragment.remote_storage.uploader import SupersededError, Uploader, UploadJob
 from moe_fragment.units import format_duration
 
@@ -46,6 +47,9 @@ def main() -> NoReturn:
     while not uploader.is_closed:
         if uploader.has_claimed and heartbeats.ident is None:
             heartbeats.start()
+            threading.Thread(
+                target=relay_traces, args=(bucket, job.directory), name="traces", daemon=True
+            ).start()
         if not requests.empty():
             uploader.finish(requests.get())
         try:

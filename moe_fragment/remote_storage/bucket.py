@@ -4,6 +4,7 @@
     clusters/CLUSTER/index/ATTEMPT-a, -b        two copies of the cluster's index
     clusters/CLUSTER/index/ATTEMPT-sealed       its last version, if an earlier write may still be under way
     clusters/CLUSTER/heartbeat                  a sign of life of the cluster's uploader
+    clusters/CLUSTER/trace/                     a request for a profiler trace, and the answer
     clusters/CLUSTER/checkpoints/ID/FILE.PART   the parts of a checkpoint's files
     clusters/CLUSTER/logs/ID                    the parts of the other files
     inputs/CLUSTER/                             the files that `jobs --submit` sends to Kubernetes pods

@@ -29,6 +29,7 @@ from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.lr_control import LearningRateControl
 from moe_fragment.runtime.membership import MembershipTracker
 from moe_fragment.runtime.monitoring.run_logger import RunLogger
+from moe_fragment.runtime.monitoring.tracer import Tracer
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.runtime.outer_steps import OuterSteps
 from moe_fragment.runtime.recovery_policy import ContinuePolicy, RecoveryPolicy, RollbackPolicy
@@ -117,6 +118,7 @@ class TrainLoop:
             self.policy = ContinuePolicy(*shared, self.replicas)
 
         self.logger = RunLogger(context, progress, hooks, executor, self.replicas)
+        self._tracer = Tracer(context, progress, hooks, executor)
         self.outer = OuterSteps(
             context, progress, hooks, executor, self.replicas, self.assignment, self.policy.admit
         )
@@ -129,6 +131,7 @@ class TrainLoop:
             checkpointer=self.checkpointer,
             membership=membership,
             containment=self._containment,
+            tracer=self._tracer,
         )
         self._runner = StepRunner(
             context,
@@ -171,6 +174,7 @@ class TrainLoop:
             )
         self._changes.start()
         self.stops.start(cleanup)
+        self._tracer.start(cleanup)
         if self.progress.step:
             self._saves.back_up(self.progress.step)
         if config.train.skip_batches is not None and self.progress.step == config.train.resume_step:
@@ -245,6 +249,7 @@ class TrainLoop:
                 confirm_last_step(self._config, self._fabric, self.progress.step)
                 self.data.length.report_untrained(self.assignment.state)
             if is_last or (train.eval_every and self.progress.step % train.eval_every == 0):
+                self._tracer.finish()  # An evaluation may run any number of operators.
                 self.evaluations.run()
             best_save = self._judge_step(is_last=is_last)
             schedule.last_step = self.progress.last_step
@@ -271,7 +276,8 @@ class TrainLoop:
     def attempts(self) -> Iterator[Step]:
         """Yield the next training step for the caller to run, and yield it again if it fails."""
         self.between_steps.has_entered_loop = True
-        yield from self._runner.attempts()
+        with self._tracer.step():
+            yield from self._runner.attempts()
 
     @property
     def is_finished(self) -> bool:

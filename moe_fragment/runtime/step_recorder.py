@@ -12,6 +12,7 @@ from moe_fragment.runtime.data_plan import RunData
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.membership import MembershipTracker
 from moe_fragment.runtime.monitoring.run_logger import RunLogger
+from moe_fragment.runtime.monitoring.tracer import Tracer
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.runtime.step import Step
 from moe_fragment.sync.data_assignment import DataAssignment
@@ -32,6 +33,7 @@ class StepRecorder:
         checkpointer: Checkpointer,
         membership: MembershipTracker,
         containment: Containment,
+        tracer: Tracer,
     ) -> None:
         self.logger = logger
         self._progress = data.progress
@@ -42,6 +44,7 @@ class StepRecorder:
         self._checkpointer = checkpointer
         self._membership = membership
         self._containment = containment
+        self._tracer = tracer
 
     @contextmanager
     def logging(self, step: Step, *, is_idle: bool) -> Iterator[None]:
@@ -53,7 +56,8 @@ class StepRecorder:
             self.logger.post_step(step)
             raise
         self.logger.post_step(step)
-        self._data.balancer.record(step.metrics["compute_s"])
+        if not self._tracer.is_tracing:  # The profiler's overhead must not change the batch shares.
+            self._data.balancer.record(step.metrics["compute_s"])
         self._record_syncs(step.syncs)
         # Callbacks may save a checkpoint, so the progress must be up to date.
         for callback in self._hooks.callbacks:

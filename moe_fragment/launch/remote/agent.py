@@ -10,6 +10,7 @@ unsupervised.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import select
@@ -54,14 +55,17 @@ from moe_fragment.schema.files import replace_text
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
+from moe_fragment.tracing.mailbox import TRACES, TraceMailbox
+from moe_fragment.tracing.messages import TraceRequest
 
 RUN = "run"
 COPY = "copy"
 LIST = "list"
+TRACE = "trace"
 RANKS = "ranks"
 COORDINATE = "lead"
-"""Values of a request's `do` field: run a cluster, copy its results, list its checkpoints, run one host's ranks, or run
-the coordinator."""
+"""Values of a request's `do` field: run a cluster, copy its results, list its checkpoints, record a profiler trace, run
+one host's ranks, or run the coordinator."""
 LEAVE = b"leave\n"
 END = b"end\n"
 """Commands on stdin: checkpoint and leave the fleet, or exit immediately."""
@@ -158,6 +162,25 @@ def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
     )
     output.write(b"%d\n" % sender.missing_bytes())
     for chunk, data in sender.new_chunks():
+        output.write(chunk.encode() + data)
+    output.flush()
+
+
+def send_trace(request: dict[str, Any], output: IO[bytes]) -> None:
+    """Ask a running cluster for a trace. Write its replies to `output`, followed by the chunks of the trace."""
+    directory = Path(request["directory"]).expanduser()
+    replies = TraceMailbox(directory).ask(
+        TraceRequest.model_validate(request["request"]), request["timeout_s"]
+    )
+    files = []
+    with stop_on_signals(), contextlib.closing(replies):
+        threading.Thread(target=_watch_stdin, name="lifeline", daemon=True).start()
+        for reply in replies:
+            output.write(reply.model_dump_json().encode() + b"\n")
+            output.flush()
+            if reply.file:
+                files.append(directory / TRACES / reply.file)
+    for chunk, data in Sender(directory / TRACES, lambda _: files, {}).new_chunks():
         output.write(chunk.encode() + data)
     output.flush()
 
@@ -284,6 +307,7 @@ def main() -> None:
             RUN: run_cluster,
             COPY: send_results,
             LIST: send_listing,
+            TRACE: send_trace,
             RANKS: run_node,
             COORDINATE: run_coordinator,
             None: lambda *_: None,

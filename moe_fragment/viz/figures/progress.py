@@ -17,7 +17,7 @@ from moe_fragment.viz.data.progress import Progress, evaluation_curve, ratio
 from moe_fragment.viz.render import palette
 
 LOSS = "loss (nats per token)"
-_ROUTINE = ("checkpoint", "evaluation", "samples", "stages", "traced", "uploaded")
+_ROUTINE = ("checkpoint", "evaluation", "samples", "stages", "uploaded")
 _FAILURES = (
     STEP_DISCARDED,
     STEP_SKIPPED,
