@@ -50,7 +50,7 @@ def test_help_imports_no_heavy_dependencies() -> None:
     assert result.returncode == 0, result.stderr
     names = (
         "demo init doctor prepare launch cooldown rollback retire plan profile sweep status report diagnose "
-        "place export notebooks coordinator join jobs collect"
+        "trace place export notebooks coordinator join jobs collect"
     )
     assert result.stdout == f"{names.split()} []\n"
 
