@@ -11,20 +11,17 @@ import contextlib
 import csv
 import itertools
 import json
-import multiprocessing
 import os
-import pickle
 import statistics
 import sys
-import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.relay import INTERFACE, Network, enter, inside
+from benchmarks.workers import ANSWER_TIMEOUT_S, Workers
 
 if TYPE_CHECKING:
     from moe_fragment.fabric import Fabric
@@ -32,8 +29,6 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[1]
 NAMES = ("ada", "bob", "cyd", "dan")
-ANSWER_TIMEOUT_S = 600.0
-_PRELOAD = ["torch", "deepspeed", "transformers.models.qwen3_moe.modeling_qwen3_moe"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,33 +110,20 @@ class Group:
         from moe_fragment.fabric import Coordinator
         from moe_fragment.runtime.process_group import free_port
 
-        os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1")
+        self._workers = Workers(sum(wiring.sizes))
         # With network namespaces, the coordinator runs in the first cluster's namespace.
         with inside(wiring.network.namespaces[0]) if wiring.network is not None else contextlib.nullcontext():
             self._coordinator = (
                 Coordinator(len(wiring.sizes), host=wiring.address(0)) if wiring.fabric else None
             )
         address = self._coordinator.address if self._coordinator else ""
-        context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(_PRELOAD)
-        self._pipes: list[Connection] = []
-        self._processes = []
         world_port = free_port()
-        for cluster, size in enumerate(wiring.sizes):
-            port = free_port() if wiring.fabric else world_port
-            for local_rank in range(size):
-                ours, theirs = context.Pipe()
-                process = context.Process(
-                    target=_serve, args=(wiring, cluster, local_rank, port, address, theirs), daemon=True
-                )
-                process.start()
-                theirs.close()
-                self._pipes.append(ours)
-                self._processes.append(process)
+        ports = [free_port() if wiring.fabric else world_port for _ in wiring.sizes]
+        self._workers.create(_join, wiring, ports, address)
 
     def ready(self) -> None:
         """Wait until every rank has joined."""
-        self._collect_results()
+        self._workers.results()
 
     def run(
         self, case: Callable[..., Any], *arguments: Any, timeout_s: float = ANSWER_TIMEOUT_S
@@ -151,30 +133,11 @@ class Group:
         Raises:
             RuntimeError: a rank raised, exited or timed out. The message includes any traceback.
         """
-        for pipe in self._pipes:
-            pipe.send_bytes(pickle.dumps((case, arguments)))
-        return self._collect_results(timeout_s)
-
-    def _collect_results(self, timeout_s: float = ANSWER_TIMEOUT_S) -> list[Any]:
-        answers = []
-        for index, pipe in enumerate(self._pipes):
-            if not pipe.poll(timeout_s):
-                raise RuntimeError(f"rank {index} did not answer within {timeout_s:g} s")
-            try:
-                ok, answer = pickle.loads(pipe.recv_bytes())
-            except EOFError:
-                raise RuntimeError(f"rank {index} exited unexpectedly") from None
-            if not ok:
-                raise RuntimeError(f"rank {index}: {answer}")
-            answers.append(answer)
-        return answers
+        return self._workers.run(case, *arguments, timeout_s=timeout_s)
 
     def close(self) -> None:
         """Kill the worker processes and stop the coordinator."""
-        for process in self._processes:
-            process.kill()
-        for process in self._processes:
-            process.join()
+        self._workers.close()
         if self._coordinator is not None:
             self._coordinator.close()
 
@@ -192,26 +155,11 @@ def start(*wirings: Wiring) -> Iterator[list[Group]]:
             group.close()
 
 
-def _serve(
-    wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator: str, pipe: Connection
-) -> None:
-    os.dup2(2, 1)  # reserve standard output for the results
-    try:
-        if wiring.network is not None:
-            enter(wiring.network.namespaces[cluster])
-        rank = _join(wiring, cluster, local_rank, port, coordinator)
-        pipe.send_bytes(pickle.dumps((True, None)))
-        while True:
-            case, arguments = pickle.loads(pipe.recv_bytes())
-            pipe.send_bytes(pickle.dumps((True, case(rank, *arguments))))
-    except EOFError:
-        pass
-    except BaseException:
-        pipe.send_bytes(pickle.dumps((False, traceback.format_exc())))
-    os._exit(0)  # skip the process groups' destructors, which wait for their peers
-
-
-def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator: str) -> Rank:
+def _join(place: int, wiring: Wiring, ports: Sequence[int], coordinator: str) -> Rank:
+    places = [(cluster, rank) for cluster, size in enumerate(wiring.sizes) for rank in range(size)]
+    cluster, local_rank = places[place]
+    if wiring.network is not None:
+        enter(wiring.network.namespaces[cluster])
     size = local_size = wiring.sizes[cluster]
     first = 0
     if not wiring.fabric:
@@ -226,7 +174,7 @@ def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator:
         WORLD_SIZE=str(size),
         LOCAL_SIZE=str(local_size),
         MASTER_ADDR="localhost" if wiring.fabric else wiring.address(0),
-        MASTER_PORT=str(port),
+        MASTER_PORT=str(ports[cluster]),
     )
     import torch
 

@@ -19,7 +19,6 @@ import torch
 from huggingface_hub import constants as hub_constants
 
 from benchmarks.fleet import (
-    ANSWER_TIMEOUT_S,
     Rank,
     Wiring,
     answer,
@@ -29,6 +28,7 @@ from benchmarks.fleet import (
     start,
     table,
 )
+from benchmarks.workers import ANSWER_TIMEOUT_S
 from moe_fragment import Recipe
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.shipped import home
