@@ -1,15 +1,16 @@
 """Builds a FragmentMoe model from the modules of torchtitan 0.5, with the regions compiled that torchtitan compiles.
 
-Two changes make it train on a CPU, in the same precision as the other sides:
+Two changes make it train on any device, in the same precision as the other sides:
 
 * Attention uses SDPA. torchtitan offers FlexAttention and variable-length FlashAttention, which cannot train on a CPU.
-* The experts stay in fp32. torchtitan casts them to bf16, which is slower on a CPU without bf16 instructions.
+* Experts in fp32 stay so. torchtitan casts them to bf16, which is slower on a CPU without bf16 instructions.
 
 Shape suffixes: B rows, S tokens per row, T all tokens (B * S), H heads, G key/value heads, K head size, D model width.
 """
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -24,7 +25,8 @@ from torchtitan.models.common import config_utils as configs
 from torchtitan.models.common.attention import InnerAttention
 from torchtitan.models.qwen3.model import Qwen3Model, Qwen3TransformerBlock
 
-from benchmarks.train.peer_loop import MatrixViews, Peer, stacked_matrices
+from benchmarks.train.peer_loop import Peer
+from benchmarks.train.peer_optimizer import MatrixViews, stacked_matrices
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.transformers_equivalent import StateDict
 
@@ -64,15 +66,19 @@ class CausalSdpa(InnerAttention):
         return out_BHSK.transpose(1, 2).flatten(0, 1)
 
 
-def build_peer(config: FragmentMoeConfig, state: StateDict) -> Peer:
-    """Return a model with the shape of `config` and the weights `state`. Rows must have the maximum length.
-
-    Raises:
-        ValueError: the model has a feature that this function does not translate.
-    """
+def check_config(config: FragmentMoeConfig) -> None:
+    """Raise `ValueError` if the model has a feature that `build_peer` does not translate."""
     has_only_moe_layers = len(config.moe_layers) == config.num_hidden_layers
     if not (has_only_moe_layers and config.scoring == "sigmoid" and config.num_shared_experts):
         raise ValueError("the torchtitan side needs a sigmoid router and shared experts in every layer")
+    if config.moe_latent_size is not None:
+        raise ValueError("the torchtitan side has no latent experts")
+
+
+def build_peer(config: FragmentMoeConfig, state: StateDict, *, is_compiled: bool) -> Peer:
+    """Return the model of `config`, with a copy of the weights `state`. Rows must have the maximum length."""
+    check_config(config)
+    dtype = state["lm_head.weight"].dtype
     model_config = Qwen3Model.Config(
         max_context_length=config.max_position_embeddings,
         vocab_size=config.vocab_size,
@@ -87,15 +93,19 @@ def build_peer(config: FragmentMoeConfig, state: StateDict) -> Peer:
     )
     model = model_config.build()
     _load_weights(model, config, state)
-    model_config.local_compile.apply()
+    for weight in model.parameters():  # Like FSDP's mixed precision, this leaves the buffers in fp32.
+        weight.data = weight.data.to(dtype)
+    if is_compiled:
+        model_config.local_compile.apply()
 
     def loss(ids_BS: Tensor, labels_BS: Tensor) -> Tensor:
-        positions_T = torch.arange(ids_BS.shape[1]).repeat(len(ids_BS))
-        with mock.patch.object(Tensor, "bfloat16", lambda tensor: tensor):
+        positions_T = torch.arange(ids_BS.shape[1], device=ids_BS.device).repeat(len(ids_BS))
+        keep_fp32 = mock.patch.object(Tensor, "bfloat16", lambda tensor: tensor)
+        with keep_fp32 if dtype == torch.float32 else nullcontext():
             logits = model(ids_BS.flatten(), positions_T)
         return cross_entropy_loss(logits, labels_BS.flatten()) / labels_BS.numel()
 
-    return Peer(model=model, loss=loss, muon=_muon_matrices(model, config))
+    return Peer(model=model, embedding=model.tok_embeddings, loss=loss, muon=_muon_matrices(model, config))
 
 
 def _layer_config(config: FragmentMoeConfig) -> Qwen3TransformerBlock.Config:

@@ -1,4 +1,4 @@
-"""Tokens per CPU second of a pre-training recipe, eager and compiled, against compiled transformers and torchtitan.
+"""Tokens per CPU second of a pre-training recipe, eager and compiled, against three compiled peers.
 
 The recipe needs one CPU cluster with one process. All sides start from the same weights, and train on the same batches
 in fp32 with the recipe's optimizer. Each side has its own process with one thread, and the sides take turns.
@@ -9,9 +9,6 @@ The exit status is 1 if a side's loss does not fall, or differs from the eager s
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
-import os
 import statistics
 import sys
 import tempfile
@@ -24,11 +21,12 @@ import torch
 
 from benchmarks import fleet
 from benchmarks.train.operator_clock import ATTENTION, MATMUL, OperatorClock
+from benchmarks.train.sides import PRETRAINING_PEERS, missing_package, peer_module
 from moe_fragment import Recipe
+from moe_fragment.launch.processes import free_port
 
 EAGER = "eager"
 COMPILED = "compiled"
-PEERS = ("transformers", "torchtitan")
 WARMUP_STEPS = 2
 LOSS_TOLERANCE = 0.01
 """The relative difference between two sides' losses that the peers' lack of load balancing may cause."""
@@ -61,29 +59,11 @@ class Timing(NamedTuple):
 
 def prepare_recipe(rank: fleet.Rank, recipe: Recipe, initial_model: Path) -> None:
     """Build this package's trainer, and save the model's configuration and weights for the peers."""
-    from moe_fragment import Step, init_world
-    from moe_fragment.runtime.hooks import Hooks
-    from moe_fragment.runtime.process_group import free_port
-    from moe_fragment.train.trainer import RecipeTrainer
+    from benchmarks.train.recipe_loop import RecipeLoop
 
-    losses = []
-
-    class LossRecorder(Hooks):
-        def post_step(self, step: Step) -> None:
-            losses.append(step.loss)
-
-    os.environ["MASTER_PORT"] = str(free_port())  # The worker's own store has taken the current one.
-    trainer = RecipeTrainer(recipe, init_world(recipe))
-    trainer.prepare()
-    trainer.fleet.callbacks = [*trainer.fleet.callbacks, LossRecorder()]
-    model = trainer.fleet.backend.module
-    torch.save((model.config.to_dict(), model.state_dict()), initial_model)
-
-    def step() -> float:
-        trainer.step()
-        return losses[-1]
-
-    rank.keep.update(step=step, clock=OperatorClock())
+    loop = RecipeLoop(recipe, 0, free_port())
+    torch.save((loop.model.config.to_dict(), loop.model.state_dict()), initial_model)
+    rank.keep.update(step=loop.step, clock=OperatorClock())
 
 
 def prepare_peer(rank: fleet.Rank, recipe: Recipe, initial_model: Path, name: str) -> None:
@@ -95,8 +75,8 @@ def prepare_peer(rank: fleet.Rank, recipe: Recipe, initial_model: Path, name: st
 
     torch._inductor.config.compile_threads = 1
     fields, state = torch.load(initial_model)
-    module = importlib.import_module(f"benchmarks.train.peer_{name}")
-    loop = PeerLoop(recipe, module.build_peer(FragmentMoeConfig.from_dict(fields), state))
+    peer = peer_module(name).build_peer(FragmentMoeConfig.from_dict(fields), state, is_compiled=True)
+    loop = PeerLoop(recipe, peer, is_compiled=True)
     rank.keep.update(step=loop.step, clock=OperatorClock())
 
 
@@ -116,7 +96,7 @@ def run_sides(recipes: Mapping[str, Recipe], directory: Path, steps: int) -> dic
     with fleet.start(*(fleet.Wiring(sizes=(1,), fabric=False) for _ in recipes)) as groups:
         sides = list(zip(recipes, groups, strict=True))
         for side, group in sides:
-            if side in PEERS:
+            if side in PRETRAINING_PEERS:
                 group.run(prepare_peer, recipes[side], initial_model, side)
             else:
                 group.run(prepare_recipe, recipes[side], initial_model)
@@ -161,10 +141,12 @@ def main() -> None:
     parser.add_argument(
         "overrides", nargs="*", metavar="section.field=value", help="recipe fields to override"
     )
-    parser.add_argument("--peers", nargs="*", choices=PEERS, default=PEERS, help="default: all")
+    parser.add_argument(
+        "--peers", nargs="*", choices=PRETRAINING_PEERS, default=PRETRAINING_PEERS, help="default: all"
+    )
     parser.add_argument("--turns", type=int, default=5, help="timed steps of each side")
     options = parser.parse_args()
-    if missing := [name for name in options.peers if importlib.util.find_spec(name) is None]:
+    if missing := [name for name in options.peers if missing_package(name)]:
         parser.error(f"{missing[0]} is not installed; install it, or leave it out of --peers")
     steps = WARMUP_STEPS + options.turns
     with tempfile.TemporaryDirectory() as out:
