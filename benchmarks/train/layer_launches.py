@@ -105,7 +105,7 @@ def count_layer(rank: fleet.Rank, recipe: Recipe, experts: int, tokens: int) -> 
     assert rank.fabric is not None
     fabric = rank.fabric
     model = build_model(rank, recipe, experts)
-    counter = LaunchCounter()
+    counter = LaunchCounter(skips_matmuls=True)
     steps = itertools.count()
 
     def count() -> list[Launch]:
@@ -117,7 +117,7 @@ def count_layer(rank: fleet.Rank, recipe: Recipe, experts: int, tokens: int) -> 
 
     eager = count()
     compilation = Compilation(model, fabric, mock.Mock(), _TIMEOUT_S)
-    with closing(compilation), counter.counting_regions(compilation.compiler):
+    with closing(compilation), counter.counting_graphs():
         compiled = count()
     report = compilation.compiler.report
     if report.failures or report.eager_calls:

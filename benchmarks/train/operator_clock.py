@@ -17,7 +17,9 @@ import torch
 MATMUL = "matmul"
 ATTENTION = "attention"
 KINDS = {
-    **dict.fromkeys(("mm", "bmm", "addmm", "addmm_", "baddbmm", "baddbmm_", "_grouped_mm"), MATMUL),
+    **dict.fromkeys(
+        ("mm", "bmm", "addmm", "addmm_", "baddbmm", "baddbmm_", "_grouped_mm", "_int_mm"), MATMUL
+    ),
     "_scaled_dot_product_flash_attention_for_cpu": ATTENTION,
     "_scaled_dot_product_flash_attention_for_cpu_backward": ATTENTION,
 }
