@@ -91,13 +91,13 @@ def count_parameters(model: Any) -> tuple[int, int]:
     return sum(sizes.values()), sum(size for name, size in sizes.items() if ".experts." in name)
 
 
-def real_expert_share(recipe: Recipe) -> float:
-    """Return the share of routed experts in a rank's parameters, if a new model's are divided among all ranks."""
+def count_divided_parameters(recipe: Recipe) -> tuple[int, int]:
+    """Return a rank's `count_parameters` for a new model whose experts are divided among all ranks."""
     from moe_fragment.train.model_builder import build_meta_model, configuration_of
 
     parameters, experts = count_parameters(build_meta_model(configuration_of(recipe), recipe.model.attention))
-    own = experts / recipe.fleet().world_size
-    return own / (parameters - experts + own)
+    own_experts = experts // recipe.fleet().world_size
+    return parameters - experts + own_experts, own_experts
 
 
 def time_step(loop: sides.Loop) -> StepTime:
@@ -130,6 +130,8 @@ def count_step(loop: sides.Loop) -> Traffic:
     for launch in list(counter.launches):
         if launch.operator not in KINDS:
             moved_bytes[launch.source] += launch.moved_bytes
+    if loop.recipe.experts.expert_parallel:  # The backend then holds the experts outside the model.
+        return Traffic(moved_bytes, *count_divided_parameters(loop.recipe), loop.warnings)
     return Traffic(moved_bytes, *count_parameters(loop.model), loop.warnings)
 
 
@@ -275,7 +277,8 @@ def measure(rows: Sequence[Row], recipes: Recipes, quantities: Sequence[str], tu
                     f"{row.name}: {results['bytes'][-1]['micro_batch_bytes']:.1f} bytes per micro-batch"
                 )
             if workload not in workloads.PUBLISHED:
-                results["real_expert_share"] = real_expert_share(recipes.original(workload))
+                parameters, experts = count_divided_parameters(recipes.original(workload))
+                results["real_expert_share"] = experts / parameters
     return results
 
 
