@@ -123,6 +123,7 @@ nav:
       - benchmarks/sites.md
       - benchmarks/architecture.md
       - benchmarks/training.md
+      - benchmarks/gpu.md
       - benchmarks/dispatch.md
       - benchmarks/replicas.md
       - benchmarks/sync.md

@@ -67,9 +67,7 @@ class Workers:
         while busy := [pipe for pipe, calls in unanswered.items() if calls]:
             ready: list[Any] = wait(busy, None if math.isinf(timeout_s) else deadline_s - time.monotonic())
             if not ready:
-                raise WorkerError(
-                    f"rank {self._pipes.index(busy[0])} did not answer within {timeout_s:.0f} s"
-                )
+                raise WorkerError(f"rank {self._pipes.index(busy[0])} has timed out")
             for pipe in ready:
                 index = self._pipes.index(pipe)
                 results[index] = self._receive(index)

@@ -66,7 +66,8 @@ def test_commands_and_flags_exist() -> None:
 def test_paths_and_modules_exist() -> None:
     paths = re.findall(r"[` =]((?:moe_fragment|tests|recipes|notebooks|docs)/[a-z\d_./-]*[a-z\d/])", TEXT)
     modules = re.findall(r"python -m ([\w.]+)", TEXT)
-    paths += [f"{module.replace('.', '/')}.py" for module in modules]
+    for path in (module.replace(".", "/") for module in modules):
+        paths.append(f"{path}/__main__.py" if (ROOT / path).is_dir() else f"{path}.py")
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
