@@ -4,14 +4,20 @@ import contextlib
 import json
 import math
 import os
+import re
 import subprocess
 import sys
 import time
 
 import psutil
 import pytest
+import torch
 
 from benchmarks.fleet import ROOT
+from benchmarks.gpu.report import Report
+from benchmarks.gpu.rows import SIDES, Settings
+from benchmarks.gpu.schedule import Schedule
+from benchmarks.train import sides
 from tests.patience import scale_timeout
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -22,7 +28,7 @@ _MARK = "GPU_BENCHMARK_TEST"
 def start_benchmark(home, *arguments):
     command = [sys.executable, "-m", "benchmarks.gpu", home / "out", "--tiny", "--inputs", home / "inputs"]
     command += ["--steps", "1", "--timeout", "1500", *arguments]
-    return subprocess.Popen(command, cwd=ROOT, env=os.environ | {_MARK: str(home)})
+    return subprocess.Popen(command, cwd=ROOT, env=os.environ | {_MARK: str(home), "TMPDIR": str(home)})
 
 
 def read_results(home):
@@ -74,6 +80,29 @@ def test_all_rows_run_beside_a_failing_side_and_are_not_repeated(tmp_path):
 
     assert start_benchmark(tmp_path, "--row", "qwen").wait() == 0
     assert read_results(tmp_path) == results
+
+
+def _run_out_of_memory_once(loop):
+    loss = loop.step()
+    attempted = loop.recipe.run_directory.parent / "attempted"
+    if loop.recipe.model.expert_quantization == "none" and not attempted.exists():
+        attempted.touch()
+        raise torch.OutOfMemoryError("CUDA out of memory")
+    return loss
+
+
+def test_a_side_that_runs_out_of_memory_beside_another_is_repeated_alone(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(sides, "warm_up", _run_out_of_memory_once)
+    settings = Settings(
+        inputs=tmp_path, runs=tmp_path, is_tiny=True, micro_batches=3, steps=1, timeout_s=1500
+    )
+    selected = [side for side in SIDES if side.row == "gpt-oss" and not side.is_peer]
+    report = Report(tmp_path / "out", is_tiny=True)
+    with contextlib.closing(Schedule(settings, report)) as schedule:
+        schedule.run(selected)
+    waves = re.findall(r"starting (.*)", capsys.readouterr().err)
+    assert waves == ["gpt-oss ours, gpt-oss ours-int4", "gpt-oss ours"]
+    assert [report.status(side) for side in selected] == ["done", "done"]
 
 
 def test_no_worker_outlives_a_killed_benchmark(tmp_path):
