@@ -40,13 +40,17 @@ class GradientBucket:
             FlatRun(start, sizes[name], 0, self.vector.starts[name])
             for name, start in self.held.starts.items()
         ]
-        part = FlatRun(self.part_index * self.part_size, self.part_size, 0, 0)
-        runs = [
-            FlatRun(in_bucket.position, in_part.size, 0, in_part.position)
-            for in_bucket, in_part in overlaps(parameters, [part])
-        ]
+        if width == 1:
+            runs = [FlatRun(run.position, run.size, index, 0) for index, run in enumerate(parameters)]
+        else:
+            part = FlatRun(self.part_index * self.part_size, self.part_size, 0, 0)
+            runs = [
+                FlatRun(in_bucket.position, in_part.size, 0, in_part.position)
+                for in_bucket, in_part in overlaps(parameters, [part])
+            ]
         self.rails = RailVector(fabric, self.vector, runs)
-        """Describes this rank's part as its only flat buffer."""
+        """Describes this rank's part as its only flat buffer. A stage's only rank has one buffer for each parameter of
+        `held` instead, so that it need not copy their gradients."""
 
 
 def gradient_buckets(fabric: Fabric, engine: ModelHost, trunk: Mapping[str, int]) -> list[GradientBucket]:

@@ -124,7 +124,7 @@ class SyncStrategy(Protocol):
     buckets: Sequence[GradientBucket] = ()
     """The gradient buckets that the back end must pass to `send_bucket` during the last backward, in order."""
 
-    def send_bucket(self, index: int, part: torch.Tensor, step: int) -> None:
+    def send_bucket(self, index: int, part: Sequence[torch.Tensor], step: int) -> None:
         """Start summing gradient bucket `index` across clusters, without waiting for them.
 
         `part` is this rank's part of the bucket, summed over the cluster's ranks. The next call to `reduce` overwrites

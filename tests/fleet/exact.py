@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import torch
 
@@ -95,6 +97,12 @@ def reference_in_fp64(scenario: Scenario) -> tuple[list[float], list[Pieces]]:
         optimizer.step()
         optimizer.zero_grad()
     return losses, gradients
+
+
+def with_deepspeed_gradients(rank: Rank, function: Callable[..., Any], scenario: Scenario) -> Any:
+    """Call `function` with engines that leave the accumulation and reduction of gradients to DeepSpeed."""
+    with mock.patch("moe_fragment.backends.deepspeed.engine.replace_gradient_handling", return_value=None):
+        return function(rank, scenario)
 
 
 def worst_zero_gradient(rank: Rank, scenario: Scenario) -> tuple[float, int]:

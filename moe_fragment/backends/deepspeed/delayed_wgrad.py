@@ -1,8 +1,8 @@
 """Add the experts' delayed weight gradients (`experts/delayed_wgrad.py`) to ZeRO's gradient buffers.
 
-These gradients finish after DeepSpeed has reduced all others, so this module sums them over the cluster itself. Until
-then each rank holds them unsharded in fp32, even under ZeRO-2. Under expert parallelism each expert lives on one rank,
-so neither the sum nor the extra buffer is needed.
+These gradients finish after all others have been reduced, so they are reduced separately. They are added to the
+parameter's accumulator if it has one. Otherwise, as under ZeRO-2, each rank holds an unsharded fp32 copy until then.
+Under expert parallelism each expert lives on one rank, so no reduction is needed.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from moe_fragment.backends.deepspeed.engine import require_zero_1_or_2
+from moe_fragment.backends.deepspeed.gradient_buffers import UnshardedGradients
 from moe_fragment.experts.delayed_wgrad import MATMULS_PER_LAYER, WgradQueue
 from moe_fragment.fabric import WaitClock
 from moe_fragment.sync.sharded_state import Shard, ShardedState
@@ -43,6 +44,11 @@ class DelayedWgradReducer:
             if name in self._stacks:
                 self._shards[name].append((self._stacks[name][1].index(int(expert)), shard))
         self._sums: dict[str, torch.Tensor] = {}
+        self._unsharded: UnshardedGradients | None = None
+        """ZeRO's buffers, if the delayed gradients are added to them."""
+        if engine.local_experts is None and isinstance(engine.gradients, UnshardedGradients):
+            self._unsharded = engine.gradients
+            self._unsharded.postpone([parameter for parameter, _ in self._stacks.values()])
         for layer in engine.fragmented.layers:
             layer.module.wgrad_queue = self._deferred
 
@@ -62,9 +68,9 @@ class DelayedWgradReducer:
             self._clock.filler = None
 
     def _accumulator(self, parameter: torch.Tensor) -> torch.Tensor:
+        if (accumulator := self._engine.accumulators.by_parameter.get(parameter)) is not None:
+            return accumulator
         name = self._names[id(parameter)]
-        if self._engine.local_experts is not None:
-            return self._engine.local_experts.gradient(name).view_as(parameter)
         if name not in self._sums:
             self._sums[name] = torch.zeros_like(parameter, dtype=torch.float32)
         return self._sums[name]
@@ -72,11 +78,15 @@ class DelayedWgradReducer:
     def add_to(self, flats: Sequence[torch.Tensor]) -> None:
         """Add the experts' weight gradients to `flats`, this rank's 1-D gradient buffers.
 
-        The backward pass postpones these gradients, so DeepSpeed has not reduced them. This method computes any that
+        The backward pass postpones these gradients, so they have not been reduced. This method computes any that
         are still pending and sums the gradients over the cluster. All ranks of the cluster must call it.
         """
         self._deferred.run_all()
         if self._engine.local_experts is not None:
+            return
+        if self._unsharded is not None:  # `flats` are views of its buffers.
+            with self._clock.waiting(local=True):
+                self._unsharded.reduce_postponed()
             return
         for name, (parameter, experts) in self._stacks.items():
             if not experts:

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.backends.deepspeed.gradient_copies import chunk_gradient_casts, skip_single_rank_reduction
+from moe_fragment.backends.deepspeed.accumulators import Accumulators
+from moe_fragment.backends.deepspeed.gradient_buffers import replace_gradient_handling
+from moe_fragment.backends.deepspeed.gradient_copies import skip_gradient_norm
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.parameters import full_shape, local_partition
 from moe_fragment.backends.deepspeed.zero import ZeroShards
@@ -56,8 +58,13 @@ class ClusterEngine(Backend):
     ) -> None:
         accumulation = engine.gradient_accumulation_steps()
         super().__init__(engine, model, torch.device(engine.device), accumulation, engine.dp_world_size)
-        chunk_gradient_casts(engine)
-        skip_single_rank_reduction(engine)
+        self.gradients = replace_gradient_handling(engine)
+        """The gradients of the parameters that DeepSpeed manages; None if DeepSpeed accumulates them itself."""
+        self.accumulators = Accumulators()
+        for holder in (self.gradients, local_experts):
+            if holder is not None:
+                self.accumulators.add(holder.accumulators)
+        skip_gradient_norm(engine)
         disable_timer_waits(engine)
         self.deepspeed = engine
         self.local_experts = local_experts
@@ -106,25 +113,11 @@ class ClusterEngine(Backend):
             # ZeRO expects a forward between two backward passes, which overlapped schedules do not always have.
             self.deepspeed.optimizer.clear_backward_seen_flag()
         self.is_in_last_backward = last
-        self.deepspeed.backward(loss)
+        with self.accumulators.attached():
+            self.deepspeed.backward(loss)
         self.is_in_last_backward = False
         if not last:
             self.deepspeed.step()
-
-    def accumulated_gradients(self) -> dict[str, torch.Tensor]:
-        """Return the unsharded 1-D fp32 buffers in which DeepSpeed adds up a step's gradients, by parameter name.
-
-        Only its bf16 optimizer has such buffers; otherwise the result is empty.
-        """
-        zero = self.deepspeed.optimizer
-        if not hasattr(zero, "fp32_groups_gradients"):
-            return {}
-        names = {id(parameter): name for name, parameter in self.module.named_parameters()}
-        return {
-            names[id(parameter)]: gradient.view(-1)
-            for parameters, gradients in zip(zero.bf16_groups, zero.fp32_groups_gradients, strict=True)
-            for parameter, gradient in zip(parameters, gradients, strict=True)
-        }
 
     def step(self) -> None:
         """Run DeepSpeed's optimizer step with the current gradients."""
@@ -133,6 +126,7 @@ class ClusterEngine(Backend):
     def destroy(self) -> None:
         if self._forward_overlap is not None:
             self._forward_overlap.close()
+        self.accumulators.release()
         self.deepspeed.destroy()
 
 

@@ -58,7 +58,22 @@ def initialize_engine(
             "parameter for DeepSpeed. Each pipeline stage must train at least one trunk parameter; "
             "change model.freeze or model.lora"
         )
-    optimizers = OptimizerFactory(shard, optimizer)
+    engine = _create_backend(
+        shard, OptimizerFactory(shard, optimizer), fabric, accumulation, interleave, overlap_forward
+    )
+    engine.accumulators.expose(stack for _, _, stack in model.fragmented.stacked())
+    return engine
+
+
+def _create_backend(
+    shard: ModelShard,
+    optimizers: OptimizerFactory,
+    fabric: Fabric,
+    accumulation: int,
+    interleave: int,
+    overlap_forward: bool,
+) -> ClusterEngine:
+    model = shard.model
     if shard.stage is not None:
         forward = StageForward(
             model, shard.stage.stage, interleave=interleave, boundary=_boundary(shard, fabric)
@@ -74,6 +89,8 @@ def initialize_engine(
     scale_partial_gradients(model, model.fragmented.tensor_parallel.size)
     engine = TensorParallelEngine(*arguments, interleave=interleave, overlap_forward=overlap_forward)
     engine.split_weights = optimizers.split_weights()
+    if engine.split_weights is not None:
+        engine.accumulators.add(engine.split_weights.accumulators)
     return engine
 
 

@@ -44,13 +44,16 @@ class LocalExperts:
                 start = sizes.setdefault(name in muon_names, 0)
                 sizes[name in muon_names] = end = start + parameter.numel()
                 self._parts[name] = [*sizes].index(name in muon_names), slice(start, end)
-                parameter.register_post_accumulate_grad_hook(self._collector(name))
         sizes = sizes or {False: 0}
         self.masters = [nn.Parameter(torch.empty(size, device=device)) for size in sizes.values()]
         # Start from the rounded weights, as DeepSpeed does, so that replicas agree with clusters that use ZeRO.
         for name, _, parameter in self._trained():
             self._part(self.masters, name).copy_(parameter.detach().reshape(-1))
         self.gradients = [torch.zeros_like(master.detach()) for master in self.masters]
+        self.accumulators = {
+            parameter: self._part(self.gradients, name) for name, _, parameter in self._trained()
+        }
+        """The range of `gradients` that belongs to each parameter."""
         self.optimizer = build_optimizer(
             [
                 parameter_group([master], weight_decay, muon=uses_muon)
@@ -61,18 +64,6 @@ class LocalExperts:
     def _part(self, buffers: Sequence[torch.Tensor], name: str) -> torch.Tensor:
         buffer, part = self._parts[name]
         return buffers[buffer].detach()[part]
-
-    def gradient(self, name: str) -> torch.Tensor:
-        """Return the accumulated gradient of the parameter `name` for all of this rank's experts, as a 1-D tensor."""
-        return self._part(self.gradients, name)
-
-    def _collector(self, name: str) -> object:
-        def collect(parameter: torch.Tensor) -> None:
-            assert parameter.grad is not None
-            self.gradient(name).add_(parameter.grad.reshape(-1))
-            parameter.grad = None
-
-        return collect
 
     def _trained(self) -> Iterator[tuple[str, ExpertLayer, nn.Parameter]]:
         return (stack for stack in self.fragmented.stacked() if stack[0] in self._parts)

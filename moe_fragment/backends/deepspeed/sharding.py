@@ -94,10 +94,6 @@ class ClusterLayout:
                 "reduce_bucket_size": PARTLY_FROZEN_BUCKET,
                 **config["zero_optimization"],
             }
-        if self.stages > 1 and self.dtype == torch.float32:
-            # DeepSpeed's gradient norm runs one collective over all stages per parameter group, which deadlocks if a
-            # stage lacks a group (DeepSpeed#1522).
-            config["zero_optimization"] = {**config["zero_optimization"], "compute_grad_norm": False}
         return config
 
 

@@ -1,9 +1,8 @@
 """`ShardedState` for DeepSpeed's ZeRO optimizers.
 
-There are three layouts. ZeRO-1 and ZeRO-2 flatten each parameter group and give every rank one slice. The bf16 variant
-of ZeRO-1 does the same, with an fp32 gradient buffer. ZeRO-3 partitions each parameter separately. With optimizer
-offload, all buffers are in host memory. Reading gradients needs no collective, unlike DeepSpeed's `safe_get_full_grad`,
-against which it is tested.
+ZeRO-1 and ZeRO-2 flatten each parameter group and give every rank one slice. ZeRO-3 partitions each parameter
+separately. With optimizer offload, all buffers are in host memory. The gradients are in the engine's `GradientBuffers`
+if it has any, and otherwise in DeepSpeed's own buffers. Reading them needs no collective.
 
 Expert-parallel experts and tensor-parallel weights live in extra buffers after DeepSpeed's. A pipeline rank sees only
 the parameters of its stage, and the first stage owns a tied embedding.
@@ -12,11 +11,16 @@ the parameters of its stage, and the first stage owns a tied embedding.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate
 from typing import Any
 
 import torch
 
+from moe_fragment.backends.deepspeed.flat_layout import (
+    Piece,
+    master_shards,
+    parameter_pieces,
+    parameter_starts,
+)
 from moe_fragment.backends.deepspeed.gradient_copies import join_gradients
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.parameters import full_shape
@@ -43,10 +47,12 @@ class ZeroShards(ShardedState):
         self.zero = engine.deepspeed.optimizer
         self._fragmented = engine.fragmented
         self._names = {id(parameter): name for name, parameter in engine.module.named_parameters()}
-        self._kind = _kind_of(engine.deepspeed)
+        self._is_zero3 = _stage_of(engine.deepspeed) == 3
         self._offloads = bool(engine.deepspeed.zero_cpu_offload())
         assert not (self._offloads and local), "offload excludes expert parallelism"
-        self.num_zero_flats = len(self._zero_masters())
+        self._num_groups = len(self._zero_masters())
+        """The number of buffers, from index 0, that belong to DeepSpeed."""
+        self.num_zero_flats = self._num_groups if engine.gradients is None else 0
         self.optimizer = engine.optimizer_name
         self._muon_flats: set[int] = set()
         """Indices of the buffers whose parameters Muon updates."""
@@ -110,7 +116,7 @@ class ZeroShards(ShardedState):
         return DistributedMuon(
             [MatrixShard(**vars(shard)) for shard in self.shards if shard.name in by_name],
             by_name,
-            self.zero.dp_process_group if self._kind == "zero3" else self.zero.real_dp_process_group[0],
+            self.zero.dp_process_group if self._is_zero3 else self.zero.real_dp_process_group[0],
             gather,
             next(self.engine.module.parameters()).dtype,
             [name for name in by_name if equal_copies and self._is_replicated(name)],
@@ -141,7 +147,7 @@ class ZeroShards(ShardedState):
         Each item is (buffer index, (parameter, offset in the parameter, element count, position in the buffer)).
         """
         zero = self.zero
-        if self._kind == "zero3":
+        if self._is_zero3:
             for flat, group in enumerate(zero.fp16_groups):
                 position = 0
                 for parameter in group:
@@ -151,16 +157,12 @@ class ZeroShards(ShardedState):
                     yield flat, (parameter, offset, size, position)
                     position += held
             return
-        groups = zero.bf16_groups if self._kind == "bf16" else zero.round_robin_bit16_groups
-        for flat, group in enumerate(groups):
-            rank = torch.distributed.get_rank(zero.real_dp_process_group[flat])
-            held = self._zero_masters()[flat].numel()
-            low, high = rank * held, (rank + 1) * held
-            starts = _starts(group) if self._kind == "bf16" else zero.round_robin_bit16_offsets[flat]
-            for parameter, start in zip(group, starts, strict=True):
-                first, last = max(low, start), min(high, start + parameter.numel())
-                size = max(0, last - first)
-                yield flat, (parameter, first - start if size else 0, size, first - low if size else 0)
+        rank = zero.real_dp_process_group[0].rank()
+        pieces = parameter_pieces(zero)
+        for parameter, flat, _ in parameter_starts(zero):
+            owned = (piece for piece in pieces[parameter] if piece.owner == rank)
+            piece = next(owned, Piece(flat, rank, position=0, size=0, offset=0))
+            yield flat, (parameter, piece.offset, piece.size, piece.position)
 
     def _mark_muon(self, name: str, flat: int) -> None:
         if name in (self.engine.matrices or {}):
@@ -173,7 +175,7 @@ class ZeroShards(ShardedState):
                 for expert in placement.experts_of(layer.index, cluster):
                     self.canonical_sizes[expert_name(name, expert)] = parameter.shape[1:].numel()
         for name, experts, size, buffer, start in local.layout():
-            flat = self.num_zero_flats + buffer
+            flat = self._num_groups + buffer
             self._mark_muon(name, flat)
             for slot, expert in enumerate(experts):
                 self.shards.append(Shard(expert_name(name, expert), 0, size, flat, start + slot * size))
@@ -182,25 +184,20 @@ class ZeroShards(ShardedState):
         return [*self._zero_masters(), *(master for extra in self._extras for master in extra.masters)]
 
     def _zero_masters(self) -> list[torch.Tensor]:
-        held: list[torch.Tensor] = {
-            "flat": lambda: self.zero.single_partition_of_fp32_groups,
-            "bf16": lambda: self.zero.fp32_groups_flat_partition,
-            "zero3": lambda: self.zero.fp32_partitioned_groups_flat,
-        }[self._kind]()
-        return held
+        return self.zero.fp32_partitioned_groups_flat if self._is_zero3 else master_shards(self.zero)
 
     def gradient(self, flat: int) -> torch.Tensor:
-        if flat >= self.num_zero_flats:
-            return self._extra_gradients[flat - self.num_zero_flats]
+        if flat >= self._num_groups:
+            return self._extra_gradients[flat - self._num_groups]
+        if self.engine.gradients is not None:
+            shard: torch.Tensor = self.engine.gradients.shards[flat]
+            return shard
         master = self._zero_masters()[flat]
         if self._offloads:
             if self.engine.device.type != "cpu":  # DeepSpeed does not wait for its copies to the host
                 torch.accelerator.synchronize(self.engine.device)
             assert master.grad is not None
             return master.grad
-        if self._kind == "bf16":
-            held: torch.Tensor = self.zero.fp32_groups_gradient_flat_partition[flat]
-            return held
         gradient = join_gradients(self.zero.averaged_gradients[flat], master.dtype)
         if gradient.numel() != master.numel():
             raise RuntimeError(
@@ -210,54 +207,55 @@ class ZeroShards(ShardedState):
         return gradient
 
     def _zero_gradients(self) -> list[torch.Tensor]:
-        return [self.gradient(flat) for flat in range(self.num_zero_flats)]
+        return [self.gradient(flat) for flat in range(self._num_groups)]
 
     def set_gradients(self, flats: list[torch.Tensor]) -> None:
         if self._muon is not None:
             self._orthogonalize(flats, self._muon)
-        flats, extra_flats = flats[: self.num_zero_flats], flats[self.num_zero_flats :]
+        flats, extra_flats = flats[: self._num_groups], flats[self._num_groups :]
         for held, flat in zip(self._extra_gradients, extra_flats, strict=True):
             if held is not flat:
                 held.copy_(flat)
-        if self._kind == "bf16" or self._offloads:
+        if self.engine.gradients is not None or self._offloads:
             for held, flat in zip(self._zero_gradients(), flats, strict=True):
                 if held is not flat:
                     held.copy_(flat)
             return
         for index, flat in enumerate(flats):
             self.zero.averaged_gradients[index] = [flat]
-            if self._kind == "flat":  # ZeRO would keep the replaced gradients until its step
+            if not self._is_zero3:  # ZeRO would keep the replaced gradients until its step
                 self.zero.all_grad_tensors[index] = None
 
     def discard_step(self) -> None:
         engine = self.engine.deepspeed
+        self.engine.accumulators.detach()
         self.zero.zero_grad()
         for extra in self._extras:
             extra.zero_grad()
-        if self._kind == "bf16":
-            self.zero.clear_hp_grads()
-        else:
-            for index in range(self.num_zero_flats):
-                self.zero.averaged_gradients[index] = None
-        if self._kind == "flat":
-            for index in range(self.num_zero_flats):
-                self.zero.all_grad_tensors[index] = None
-            if self._offloads:
-                # Otherwise the next step would add to the host's accumulators, and inherit the overflow flag.
-                self.zero.micro_step_id = -1
-                self.zero._offload_accumulated_param_ids.clear()
-                self.zero._offload_partition_only_param_ids.clear()
-                self.zero._offload_unpublished_param_ids.clear()
-                self.zero.reset_cpu_buffers()
-        self._clear_gradients()
+        if self.engine.gradients is None:
+            self._discard_zero_gradients()
         engine.micro_steps -= engine.micro_steps % self.engine.accumulation
+
+    def _discard_zero_gradients(self) -> None:
+        for index in range(self._num_groups):
+            self.zero.averaged_gradients[index] = None
+            if not self._is_zero3:
+                self.zero.all_grad_tensors[index] = None
+        if self._offloads and not self._is_zero3:
+            # Otherwise the next step would add to the host's accumulators, and inherit the overflow flag.
+            self.zero.micro_step_id = -1
+            self.zero._offload_accumulated_param_ids.clear()
+            self.zero._offload_partition_only_param_ids.clear()
+            self.zero._offload_unpublished_param_ids.clear()
+            self.zero.reset_cpu_buffers()
+        self._clear_gradients()
 
     def _clear_gradients(self) -> None:
         """Zero the buffers that ZeRO reuses, or a parameter that is unused in the next step would keep its gradient."""
         if self._offloads:
             for gradient in self._zero_gradients():
                 gradient.zero_()
-        elif self._kind == "zero3":
+        elif self._is_zero3:
             self.zero.grad_partitions_flat_buffer.zero_()
 
     def weight_tensors(self) -> dict[str, torch.Tensor]:
@@ -301,7 +299,7 @@ class ZeroShards(ShardedState):
     def _state_layout(self, flat: int) -> StateLayout:
         layouts: Sequence[StateLayout] = self.engine.state_layouts
         if layouts:
-            group: int = self.zero.sub_group_to_group_id[flat] if self._kind == "zero3" else flat
+            group: int = self.zero.sub_group_to_group_id[flat] if self._is_zero3 else flat
             return layouts[group]
         return MUON_LAYOUT if flat in self._muon_flats else ADAM_LAYOUT
 
@@ -316,19 +314,19 @@ class ZeroShards(ShardedState):
         self._optimizer(flat).state[master] = self._state_layout(flat).to_state(moments, master)
 
     def _optimizer(self, flat: int) -> Any:
-        if flat < self.num_zero_flats:
+        if flat < self._num_groups:
             return self.zero.optimizer
-        return [extra.optimizer for extra in self._extras for _ in extra.masters][flat - self.num_zero_flats]
+        return [extra.optimizer for extra in self._extras for _ in extra.masters][flat - self._num_groups]
 
     @torch.no_grad()
     def publish_masters(self) -> None:
         self.after_publish()
         for extra in self._extras:
             extra.publish()
-        if self._kind != "zero3":
+        if not self._is_zero3:
             self.zero.update_lp_params()
             return
-        for index in range(self.num_zero_flats):
+        for index in range(self._num_groups):
             self.zero._reassign_or_swap_out_partitioned_parameters(index)
         if self.zero.persistent_parameters:  # small parameters stay gathered between steps
             self.zero.persistent_parameters[0].partition(self.zero.persistent_parameters)
@@ -337,16 +335,10 @@ class ZeroShards(ShardedState):
             self.zero.persistent_parameters[0].all_gather(self.zero.persistent_parameters)
 
 
-def _kind_of(engine: Any) -> str:
-    stage = engine.zero_optimization_stage()
-    if stage == 3:
-        return "zero3"
-    if stage not in (1, 2):
+def _stage_of(engine: Any) -> int:
+    stage: int = engine.zero_optimization_stage()
+    if stage not in (1, 2, 3):
         raise ValueError(
             f"ZeRO stage {stage} has no sharded state, which this back end requires. Use stage 1, 2 or 3."
         )
-    return "bf16" if hasattr(engine.optimizer, "fp32_groups_gradient_flat_partition") else "flat"
-
-
-def _starts(group: list[torch.Tensor]) -> list[int]:
-    return list(accumulate((parameter.numel() for parameter in group[:-1]), initial=0))
+    return stage

@@ -24,30 +24,33 @@ from moe_fragment.sync.sharded.device import background_stream
 class BucketSums:
     """Runs `syncs`, one for each bucket. `has_stages` says whether the cluster runs a pipeline."""
 
-    def __init__(self, fabric: Fabric, syncs: Sequence[GradientSync], *, has_stages: bool) -> None:
+    def __init__(
+        self, fabric: Fabric, syncs: Sequence[GradientSync], device: torch.device, *, has_stages: bool
+    ) -> None:
         self._fabric = fabric
         self._syncs = syncs
+        self._device = device
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="buckets") if has_stages else None
-        self._parts: dict[int, torch.Tensor] = {}
+        self._parts: dict[int, Sequence[torch.Tensor]] = {}
         self._starting: dict[int, Future[None]] = {}
 
-    def start(self, index: int, part: torch.Tensor, *, seed: int) -> None:
-        """Start summing bucket `index`, of which this rank holds `part`."""
+    def start(self, index: int, part: Sequence[torch.Tensor], *, seed: int) -> None:
+        """Start summing bucket `index`, of which this rank holds the buffers `part`."""
         sync = self._syncs[index]
         self._parts[index] = part
         if self._thread is None:
-            sync.start([part], seed=seed, overlapped=True)
+            sync.start(part, seed=seed, overlapped=True)
             return
         computed = None
-        if is_accelerator(part.device):
-            computed = torch.Event(part.device)
+        if is_accelerator(self._device):
+            computed = torch.Event(self._device)
             computed.record()
 
         def start() -> None:
             if computed is not None:
                 computed.synchronize()
-            with background_stream(part.device):
-                sync.start([part], seed=seed, overlapped=True, group=self._fabric.background)
+            with background_stream(self._device):
+                sync.start(part, seed=seed, overlapped=True, group=self._fabric.background)
 
         self._starting[index] = self._thread.submit(start)
 
@@ -58,5 +61,5 @@ class BucketSums:
             if (starting := self._starting.pop(index, None)) is not None:
                 with self._fabric.clock.waiting(local=True):
                     starting.result()
-            square += sync.receive([self._parts.pop(index)])
+            square += sync.receive(self._parts.pop(index))
         return square

@@ -72,13 +72,16 @@ class AllReduceStrategy(SyncStrategy):
         self._first_bucket = len(layout.groups)
         has_stages = layout.fabric.local_ranks > layout.shards.engine.width
         self._bucket_sums = BucketSums(
-            layout.fabric, self._syncs[self._first_bucket :], has_stages=has_stages
+            layout.fabric,
+            self._syncs[self._first_bucket :],
+            layout.shards.engine.device,
+            has_stages=has_stages,
         )
         self._counted: dict[tuple[int, ...], BufferRanges] = {}
         """The result of `_counted_shards`, by the clusters that were present."""
         self._trunk_square = 0.0
 
-    def send_bucket(self, index: int, part: torch.Tensor, step: int) -> None:
+    def send_bucket(self, index: int, part: Sequence[torch.Tensor], step: int) -> None:
         self._bucket_sums.start(index, part, seed=step * len(self._syncs) + self._first_bucket + index)
 
     def reduce(

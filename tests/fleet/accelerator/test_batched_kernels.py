@@ -70,15 +70,14 @@ def train_step(rank, recipe, *, counts_on_device):
 
 def check_accumulation(rank, recipe):
     step, weights = train_step(rank, recipe, counts_on_device=True)
-    with mock.patch("moe_fragment.backends.deepspeed.engine.chunk_gradient_casts"):
-        plain, plain_weights = train_step(rank, {**recipe, "name": "plain"}, counts_on_device=False)
+    plain, plain_weights = train_step(rank, {**recipe, "name": "plain"}, counts_on_device=False)
     assert step.committed
     assert step.report.tokens == 3 * 8
     assert step.loss == plain.loss
     assert torch.equal(weights, plain_weights)
 
 
-def test_accumulation_matches_deepspeed(fleets, tmp_path):
+def test_token_counts_on_the_device_train_like_integers(fleets, tmp_path):
     recipe = finetune_recipe(
         tmp_path,
         save_base(tmp_path / "base"),

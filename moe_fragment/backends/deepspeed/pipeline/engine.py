@@ -163,7 +163,8 @@ class PipelineClusterEngine(ClusterEngine):
         self._started = Timestamp(self.device)
         self._busy = []
         self._backward_passes = 0
-        sums = self._execute(self._schedule(), batches, expected_tokens, criteria)
+        with self.accumulators.attached():
+            sums = self._execute(self._schedule(), batches, expected_tokens, criteria)
         busy_s = sum(began.seconds_to(ended) for began, ended in self._busy)
         self.times = StageTimes(busy_s, self._started.seconds_to(self._busy[-1][1]))
         return sums

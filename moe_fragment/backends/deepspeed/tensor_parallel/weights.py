@@ -9,7 +9,6 @@ that layout, and another converts the updated weights back.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from functools import partial
 from typing import Any, cast
 
 import torch
@@ -55,6 +54,10 @@ class SplitWeights:
         self._buffers = [_FlatBuffer(group, parallel, replicas, offload) for group in groups.values()]
         self.masters = [buffer.master for buffer in self._buffers]
         self.gradients = [buffer.gradient for buffer in self._buffers]
+        self.accumulators = {
+            parameter: total for buffer in self._buffers for parameter, total in buffer.accumulators.items()
+        }
+        """The 1-D tensor in which each parameter's gradient is added up until `reduce`."""
         self.optimizer = build_optimizer(
             [
                 parameter_group([master], decay, muon=muon)
@@ -98,24 +101,19 @@ class _FlatBuffer:
         self._owned = slice(held * replicas.rank(), held * (replicas.rank() + 1))
         self._weights = parameters[0].new_zeros(held * replicas.size())
         self.accumulated = torch.zeros_like(self._weights, dtype=torch.float32)
+        self.accumulators: dict[nn.Parameter, torch.Tensor] = {}
         self._spans: dict[str, slice] = {}
         start = 0
         for name, parameter in zip(slices, parameters, strict=True):
             self._spans[name] = span = slice(start, start + parameter.numel())
             parameter.data = self._weights[span].view(parameter.shape).copy_(parameter.detach())
-            parameter.register_post_accumulate_grad_hook(partial(self._collect, span))
+            self.accumulators[parameter] = self.accumulated[span]
             start = span.stop
         device = torch.device("cpu") if offload else self._weights.device
         self._columns_to_rows(self._weights)
         self.master = nn.Parameter(self._weights[self._owned].to(device, torch.float32, copy=True))
         self.gradient = self.accumulated[self._owned].to(device)
         self.publish()
-
-    def _collect(self, span: slice, parameter: torch.Tensor) -> None:
-        assert parameter.grad is not None
-        # Each rank backpropagates only its fraction of the loss, but no other rank of the group has this slice.
-        self.accumulated[span].add_(parameter.grad.reshape(-1), alpha=self._parallel.size)
-        parameter.grad = None
 
     def layout(self, flat: int) -> Iterator[Shard]:
         for name, span in self._spans.items():
@@ -128,7 +126,8 @@ class _FlatBuffer:
         owned = self.accumulated[self._owned]
         if self._replicas.size() > 1:
             comm.reduce_scatter_fn(owned, self.accumulated, group=self._replicas)
-        self.gradient.copy_(owned)
+        # Each rank backpropagates only its fraction of the loss, but no other rank of the group has this slice.
+        self.gradient.copy_(owned.mul_(self._parallel.size))
 
     def publish(self) -> None:
         owned = self._weights[self._owned].copy_(self.master.detach())
