@@ -36,6 +36,12 @@ MAX_GRAPHS_PER_REGION = 12
 _INDUCTOR_OPTIONS = {
     "compile_threads": 1,  # A region has few kernels, and a pool of workers for each rank would fill the host.
 }
+_EXACT_OPTIONS = {
+    "emulate_precision_casts": True,  # This also keeps Triton from contracting a product and a sum into an FMA.
+    "eager_numerics.division_rounding": True,
+    "eager_numerics.disable_ftz": True,
+}
+"""With these options, a kernel rounds after each operator as eager mode does."""
 
 
 class Failure(NamedTuple):
@@ -134,7 +140,9 @@ class Compiler:
     def _compile(self, region: Region[Any], args: tuple[Any, ...], recompute: bool) -> None:
         started_s = time.monotonic()
         entry = types.FunctionType(_entry.__code__.replace(), globals())
-        options: dict[str, Any] = {"options": _INDUCTOR_OPTIONS} if self._backend == "inductor" else {}
+        options: dict[str, Any] = {}
+        if self._backend == "inductor":
+            options["options"] = _INDUCTOR_OPTIONS | (_EXACT_OPTIONS if region.is_exact else {})
         compiled = torch.compile(entry, backend=self._backend, fullgraph=True, dynamic=False, **options)
 
         def compile_and_run(*copies: Any) -> Any:
