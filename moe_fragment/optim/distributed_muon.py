@@ -9,19 +9,17 @@ only on the layout, so all ranks agree on it without communication.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
-from moe_fragment.optim.muon import directions
+from moe_fragment.optim.muon import replace_with_updates
 from moe_fragment.optim.muon_parameters import MatrixLayout
+from moe_fragment.settings.train import muon_stack
 from moe_fragment.sync.batched_copies import scatter
-
-ROUND_ELEMENTS = 2**22
-"""Number of elements that a rank orthogonalizes at once, unless a single matrix is larger."""
 
 
 class MatrixShard(NamedTuple):
@@ -56,7 +54,8 @@ class DistributedMuon:
     Args:
         shards: the slices of the flattened matrices that this rank holds.
         gather: all-gathers one object from each rank of the cluster.
-        dtype: the precision of the matrix multiplications.
+        device: where the matrices are orthogonalized.
+        dtype: the precision of the Newton-Schulz iterations. It must be equal on all clusters that hold a replica.
         reproducible: names of the matrices whose replicas on other clusters must stay bit-identical.
     """
 
@@ -66,31 +65,53 @@ class DistributedMuon:
         matrices: Mapping[str, MatrixLayout],
         group: dist.ProcessGroup,
         gather: Callable[[Any], list[Any]],
+        device: torch.device,
         dtype: torch.dtype,
         reproducible: Collection[str] = (),
     ) -> None:
-        self._matrices, self._group, self._dtype, self._reproducible = matrices, group, dtype, reproducible
-        self._complete = [shard for shard in shards if shard.size == matrices[shard.name].numel]
+        self._matrices = matrices
+        self._group = group
+        self._dtype = dtype
+        self._reproducible = frozenset(reproducible)
+        self._complete = self._merge(shard for shard in shards if shard.size == matrices[shard.name].numel)
+        """The matrices that this rank holds in full. Adjacent ones of the same kind form one shard."""
         sharded = [shard for shard in shards if shard.size != matrices[shard.name].numel]
         self._sharded = {shard.name: shard for shard in sharded}
         assert len(self._sharded) == len(sharded), "a rank holds one range of a matrix"
         members = dist.get_process_group_ranks(group)
-        self._rank, self._ranks = members.index(dist.get_rank()), len(members)
+        self._rank = members.index(dist.get_rank())
+        self._ranks = len(members)
         self._pieces: dict[str, list[_RankRange]] = defaultdict(list)
         gathered = gather([(shard.name, shard.offset, shard.size) for shard in sharded])
         for rank, member in enumerate(members):
             for name, offset, size in gathered[member]:
                 self._pieces[name].append(_RankRange(rank, offset, size))
-        self._rounds = list(self._plan())
+        self._rounds = list(self._plan(self._ranks * muon_stack(on_cpu=device.type == "cpu")))
         """For each round, the rank that orthogonalizes each matrix, by matrix name."""
 
-    def _plan(self) -> Iterator[dict[str, int]]:
+    def _merge(self, shards: Iterable[MatrixShard]) -> list[MatrixShard]:
+        merged: list[MatrixShard] = []
+        for shard in sorted(shards, key=lambda shard: (shard.flat, shard.position)):
+            last = merged[-1] if merged else None
+            if (
+                last is not None
+                and (last.flat, last.position + last.size) == (shard.flat, shard.position)
+                and self._matrices[last.name] == self._matrices[shard.name]
+                and (last.name in self._reproducible) == (shard.name in self._reproducible)
+            ):
+                merged[-1] = last._replace(size=last.size + shard.size)
+            else:
+                merged.append(shard)
+        return merged
+
+    def _plan(self, round_size: int) -> Iterator[dict[str, int]]:
         batch: list[str] = []
-        capacity = self._ranks * ROUND_ELEMENTS
+        capacity = round_size
         for name in sorted(self._pieces):
             if batch and capacity < self._matrices[name].numel:
                 yield self._assign(batch)
-                batch, capacity = [], self._ranks * ROUND_ELEMENTS
+                batch = []
+                capacity = round_size
             batch.append(name)
             capacity -= self._matrices[name].numel
         if batch:
@@ -154,17 +175,9 @@ class DistributedMuon:
         scatter(sent, views)
 
     def _orthogonalize_local(self, complete: Mapping[str, torch.Tensor]) -> None:
-        """Orthogonalize complete matrices in place."""
-        kinds: dict[tuple[MatrixLayout, bool], list[torch.Tensor]] = defaultdict(list)
+        """Orthogonalize complete matrices in place. Each tensor may hold several, of the kind that its key names."""
+        views: dict[bool, list[torch.Tensor]] = defaultdict(list)
         for name, values in complete.items():
-            kinds[self._matrices[name], name in self._reproducible].append(self._matrices[name].view(values))
-        for (matrices, reproducible), views in kinds.items():
-            batch = max(1, ROUND_ELEMENTS // matrices.numel)
-            for first in range(0, len(views), batch):
-                batch_views = views[first : first + batch]
-                stack_NRC = torch.cat(batch_views)
-                updates_NRC = directions(
-                    stack_NRC if reproducible else stack_NRC.to(self._dtype), reproducible=reproducible
-                )
-                updates = updates_NRC.contiguous().split(len(batch_views[0]))
-                torch._foreach_copy_(batch_views, updates)
+            views[name in self._reproducible].append(self._matrices[name].view(values))
+        for reproducible, group in views.items():
+            replace_with_updates(group, self._dtype, reproducible=reproducible)

@@ -1,7 +1,7 @@
 """The Muon optimizer (orthogonalized momentum) for matrices, combined with AdamW for the other parameters.
 
-The rule follows Moonshot's Moonlight (arXiv 2502.16982): Nesterov momentum, five Newton-Schulz iterations that bring
-all singular values near 1 (Keller Jordan, 2024), and a scale that matches AdamW's update RMS, so that AdamW's learning
+The rule follows Moonshot's Moonlight (arXiv 2502.16982): Nesterov momentum, Newton-Schulz iterations that bring
+all singular values near 1 (`newton_schulz.py`), and a scale that matches AdamW's update RMS, so that AdamW's learning
 rate and weight decay carry over. Embeddings, the head, norms, biases and routers use AdamW.
 
 `torch.optim.Muon` applies the same rule in bf16, but only to unsharded 2-D parameters. DeepSpeed's Muon orthogonalizes
@@ -12,23 +12,18 @@ orthogonalize the sharded matrices (`distributed_muon.py`), and `MuonAdamW` appl
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 
-from moe_fragment.optim.adamw import AdamW
+from moe_fragment.compilation.region import region
+from moe_fragment.optim.adamw import AdamW, device_scalars, split_into_chunks
 from moe_fragment.optim.muon_parameters import MatrixLayout
+from moe_fragment.optim.newton_schulz import orthogonalize, orthogonalize_reproducibly
 from moe_fragment.settings.sections import MUON_MOMENTUM
+from moe_fragment.settings.train import muon_stack
 
-NEWTON_SCHULZ_STEPS = 5
-COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-"""Coefficients of x, x^3 and x^5 in the Newton-Schulz polynomial.
-
-They make small singular values grow as fast as possible while those near 1 stay within [0.7, 1.2].
-"""
-SMALLEST_NORM = 1e-7
-"""Lower bound on the norm that a matrix is divided by, so that a zero gradient stays zero."""
 ADAMW_RMS = 0.2
 """Typical root mean square of an AdamW update, before multiplication by the learning rate."""
 MUON_KEY = "turned"
@@ -40,65 +35,67 @@ def parameter_group(parameters: Sequence[torch.Tensor], weight_decay: float, *, 
     return {"params": parameters, "weight_decay": weight_decay, **({MUON_KEY: True} if muon else {})}
 
 
-def orthogonalize(matrices_NRC: torch.Tensor) -> torch.Tensor:
-    """Approximately orthogonalize a batch of matrices with Newton-Schulz iterations.
+@torch.no_grad()
+def replace_with_updates(
+    views: Iterable[torch.Tensor], dtype: torch.dtype, *, reproducible: bool = False
+) -> None:
+    """Turn momentum into Muon's updates in place: orthogonalize it, and scale it to the RMS of an AdamW update.
 
-    The singular vectors do not change. Nonzero singular values are brought close to 1.
-    """
-    a, b, c = COEFFICIENTS
-    is_tall = matrices_NRC.shape[1] > matrices_NRC.shape[2]
-    x = matrices_NRC.mT if is_tall else matrices_NRC
-    x = x / x.norm(dim=(1, 2), keepdim=True).clamp(min=SMALLEST_NORM)
-    for _ in range(NEWTON_SCHULZ_STEPS):
-        gram = x @ x.mT
-        x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
-    return x.mT if is_tall else x
-
-
-def orthogonalize_reproducibly(matrices_NRC: torch.Tensor) -> torch.Tensor:
-    """Orthogonalize a batch of matrices with bit-identical results on all hardware.
-
-    This keeps copies of a parameter identical when each cluster updates its own copy.
-
-    A rounded dot product depends on the summation order, which differs between processors. To avoid rounding, matmul
-    inputs are kept at multiples of 2^-24, with row norms below 4. Every sum then fits exactly in fp64's 53 bits.
-    Elementwise operations round identically everywhere.
-    """
-    a, b, c = COEFFICIENTS
-    is_tall = matrices_NRC.shape[1] > matrices_NRC.shape[2]
-    x = (matrices_NRC.mT if is_tall else matrices_NRC).double()
-    x = x / x.abs().amax((1, 2), keepdim=True).clamp(min=SMALLEST_NORM)
-    squares_NR = _round_to_grid(_round_to_grid(x.clone(), 18).square_().sum(2, keepdim=True), 20)
-    x = _round_to_grid(x / squares_NR.sum(1, keepdim=True).clamp(min=1.0).sqrt(), _GRID_BITS)
-    for _ in range(NEWTON_SCHULZ_STEPS):
-        gram = _round_to_grid(x @ x.mT, _GRID_BITS)
-        factor = _round_to_grid((gram @ gram).mul_(c).add_(gram * b), _GRID_BITS)
-        x = _round_to_grid((factor @ x).add_(x.mul_(a)), _GRID_BITS)
-    return x.mT if is_tall else x
-
-
-_GRID_BITS = 24
-
-
-def _round_to_grid(x: torch.Tensor, bits: int) -> torch.Tensor:
-    """Round to the nearest multiple of 2^-bits, in place."""
-    return x.mul_(2.0**bits).round_().mul_(2.0**-bits)
-
-
-def directions(matrices_NRC: torch.Tensor, *, reproducible: bool = False) -> torch.Tensor:
-    """Return Muon's updates: the momentum matrices, orthogonalized and scaled to the RMS of an AdamW update.
-
-    With `reproducible`, the result is bit-identical on all hardware.
+    Args:
+        views: fp32 tensors of shape [parameters, fused projections, rows, columns], as from `MatrixLayout.view`.
+        dtype: the precision of the Newton-Schulz iterations.
+        reproducible: whether the result must be bit-identical on all hardware.
     """
     method = orthogonalize_reproducibly if reproducible else orthogonalize
-    return method(matrices_NRC) * (ADAMW_RMS * math.sqrt(max(matrices_NRC.shape[1:])))
+    for parts in _stacks(views):
+        rows, columns = parts[0].shape[2:]
+        counts = [part.shape[:2].numel() for part in parts]
+        stack_NRC = parts[0].new_empty(sum(counts), rows, columns, dtype=dtype)
+        for part, slots_NRC in zip(parts, stack_NRC.split(counts), strict=True):
+            slots_NRC.view(part.shape).copy_(part)
+        stack_NRC = method(stack_NRC)
+        # Unlike a number, a vector makes the product fp32.
+        scale = parts[0].new_full((1,), ADAMW_RMS * math.sqrt(columns))
+        for part, slots_NRC in zip(parts, stack_NRC.split(counts), strict=True):
+            torch.mul(slots_NRC.view(part.shape), scale, out=part)
+
+
+def _stacks(views: Iterable[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Cut `views` into parts, and group those whose matrices form one stack. Tall matrices are transposed."""
+    open_stacks: dict[torch.Size, tuple[list[torch.Tensor], int]] = {}
+    for view in views:
+        wide = view.mT if view.shape[2] > view.shape[3] else view
+        limit = muon_stack(on_cpu=wide.is_cpu)
+        matrices = max(1, limit // wide.shape[2:].numel())
+        for same_projections in wide.split(matrices, dim=1):
+            for part in same_projections.split(matrices // same_projections.shape[1]):
+                parts, size = open_stacks.get(part.shape[2:], ([], 0))
+                if parts and size + part.numel() > limit:
+                    yield parts
+                    parts = []
+                    size = 0
+                parts.append(part)
+                open_stacks[part.shape[2:]] = (parts, size + part.numel())
+    yield from (parts for parts, _ in open_stacks.values())
+
+
+@region("Muon momentum", is_exact=True, gradient=[0], mean=[0])
+def _add_momentum(gradient: torch.Tensor, mean: torch.Tensor, momentum: float) -> None:
+    mean.mul_(momentum).add_(gradient.mul_(1 - momentum))
+    gradient.add_(mean * momentum)
+
+
+@region("Muon update", is_exact=True, weight=[0], update=[0])
+def _apply_update(weight: torch.Tensor, update: torch.Tensor, scalars: torch.Tensor) -> None:
+    decay, rate = scalars.unbind()
+    weight.mul_(decay).sub_(update * rate)
 
 
 class MuonAdamW(AdamW):
     """An optimizer that uses Muon for some parameter groups and AdamW for the rest.
 
     Under ZeRO, the caller must turn each Muon gradient into an update before `step`. To do so, call `add_momentum` on
-    the gradient, then orthogonalize the result with `directions`.
+    the gradient, then pass the result to `replace_with_updates`. Momentum and updates round alike on all hardware.
     """
 
     unsharded_layouts: Sequence[MatrixLayout] = ()
@@ -120,14 +117,12 @@ class MuonAdamW(AdamW):
             state["step"], state["exp_avg"] = torch.tensor(0.0), torch.zeros_like(gradient)
         self._prepared.add(id(parameter))
         state["step"] += 1
-        state["exp_avg"].lerp_(gradient, 1 - self._momentum)
-        gradient.lerp_(state["exp_avg"], self._momentum)
+        for chunks in split_into_chunks(gradient, state["exp_avg"]):
+            _add_momentum(*chunks, self._momentum)
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Perform one optimization step on all Muon and AdamW parameter groups.
-
-        Under ZeRO, the caller must first turn each Muon gradient into an update, using `add_momentum` and `directions`.
 
         Raises:
             RuntimeError: `add_momentum` was not called for a Muon parameter. Without this check, the parameter would
@@ -148,8 +143,9 @@ class MuonAdamW(AdamW):
                     "call ShardedState.set_gradients before each step to gather and orthogonalize the gradients."
                 )
             self._prepared.remove(id(parameter))
-            parameter.mul_(1 - group["lr"] * group["weight_decay"])
-            parameter.add_(parameter.grad, alpha=-group["lr"])
+            scalars = device_scalars([1 - group["lr"] * group["weight_decay"], group["lr"]], parameter.device)
+            for chunks in split_into_chunks(parameter, parameter.grad):
+                _apply_update(*chunks, scalars)
         self.param_groups = [group for group in groups if not group.get(MUON_KEY)]
         try:
             return super().step(closure)
@@ -163,6 +159,4 @@ class MuonAdamW(AdamW):
         rank.
         """
         self.add_momentum(parameter, parameter.grad)
-        for values in parameter.grad.view(-1, matrices.numel):
-            view_NRC = matrices.view(values)
-            view_NRC.copy_(directions(view_NRC, reproducible=True))
+        replace_with_updates([matrices.view(parameter.grad)], torch.float32, reproducible=True)

@@ -31,8 +31,8 @@ class MatrixLayout:
     """The dimension of `shape` that indexes the matrices."""
 
     def view(self, values: torch.Tensor) -> torch.Tensor:
-        """Return a view of the flat tensor with shape [matrices, rows, columns]."""
-        return values.view(self.shape).movedim(self.count_dim, 0)
+        """View the values of one or more such parameters as [parameters, matrices, rows, columns]."""
+        return values.view(-1, *self.shape).movedim(1 + self.count_dim, 1)
 
     @property
     def numel(self) -> int:

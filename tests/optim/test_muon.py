@@ -1,70 +1,43 @@
-"""Muon's update, checked against the SVD, against `torch.optim.Muon`, and for independence of summation order."""
+"""Muon's update, checked against `torch.optim.Muon`, and its stacks of matrices."""
 
 from __future__ import annotations
 
 import re
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 from moe_fragment.models.fragment import fragment
-from moe_fragment.optim.muon import (
-    MuonAdamW,
-    directions,
-    orthogonalize,
-    orthogonalize_reproducibly,
-    parameter_group,
-)
-from moe_fragment.optim.muon_parameters import find_muon_matrices
+from moe_fragment.optim.adamw import AdamW
+from moe_fragment.optim.muon import MuonAdamW, parameter_group, replace_with_updates
+from moe_fragment.optim.muon_parameters import MatrixLayout, find_muon_matrices
+from moe_fragment.optim.newton_schulz import orthogonalize
 from moe_fragment.placement import Placement
 from tests.fabric.pair import fabrics
 from tests.fleet.models import LAYERS, build
-
-SHAPES = [(3, 20, 33), (1, 64, 64), (2, 129, 16), (1, 2, 700)]
 
 
 def random_tensor(shape: tuple[int, ...], seed: int = 0) -> torch.Tensor:
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
-@pytest.mark.parametrize("method", [orthogonalize, orthogonalize_reproducibly])
-@pytest.mark.parametrize("shape", SHAPES)
-def test_singular_values_come_near_one(method: Any, shape: tuple[int, int, int]) -> None:
-    matrices = random_tensor(shape) * 1e-3
-    actual = method(matrices).double()
-    u, values, vt = torch.linalg.svd(matrices.double(), full_matrices=False)
-    assert torch.linalg.svdvals(actual).max() < 1.25
-    assert torch.linalg.svdvals(actual)[values > 0.1 * values.max()].min() > 0.65
-    inside = u.mT @ actual @ vt.mT  # the same singular vectors: diagonal
-    assert (inside - torch.diag_embed(inside.diagonal(dim1=1, dim2=2))).abs().max() < 1e-3
-
-
-@pytest.mark.parametrize("shape", SHAPES)
-def test_reproducible_variant_matches_the_fast_one(shape: tuple[int, int, int]) -> None:
-    matrices = random_tensor(shape)
-    assert torch.allclose(orthogonalize(matrices), orthogonalize_reproducibly(matrices).float(), atol=1e-4)
-
-
-@pytest.mark.parametrize("shape", [*SHAPES, (1, 300, 1000)])
-@pytest.mark.parametrize("spread", [0.0, 6.0])
-def test_reproducible_variant_ignores_summation_order(shape: tuple[int, int, int], spread: float) -> None:
-    """Permuting rows and columns changes the summation order."""
-    matrices = random_tensor(shape) * torch.exp(spread * random_tensor(shape, 1))
-    rows, columns = (torch.randperm(size, generator=torch.Generator().manual_seed(2)) for size in shape[1:])
-    shuffled = matrices[:, rows][:, :, columns]
-    assert torch.equal(
-        orthogonalize_reproducibly(shuffled), orthogonalize_reproducibly(matrices)[:, rows][:, :, columns]
-    )
-    assert not torch.equal(orthogonalize(shuffled), orthogonalize(matrices)[:, rows][:, :, columns])
-
-
-@pytest.mark.parametrize("method", [orthogonalize, orthogonalize_reproducibly])
-def test_zero_gradient_stays_zero(method: Any) -> None:
-    """An expert that has never received a token has a zero gradient."""
-    assert not method(torch.zeros(2, 5, 7)).any()
-    assert method(torch.full((1, 5, 7), 1e-30)).isfinite().all()
+@pytest.mark.parametrize(("limit", "stacks"), [(10_000, [21, 2]), (200, [8, 8, 5, 2]), (1, [1] * 23)])
+def test_matrices_of_one_shape_form_stacks_of_bounded_size(limit: int, stacks: list[int]) -> None:
+    """Fused, interleaved and tall matrices of 4 x 6 elements share stacks."""
+    kinds = [(8, (2, 4, 6), 0), (2, (1, 5, 5), 0), (1, (1, 6, 4), 0), (2, (4, 6, 2), 2)]
+    views = [MatrixLayout(shape, dim).view(random_tensor((count, *shape))) for count, shape, dim in kinds]
+    matrices = [matrix for view in views for fused in view for matrix in fused]
+    expected = [orthogonalize(matrix[None])[0] * 0.2 * max(matrix.shape) ** 0.5 for matrix in matrices]
+    with (
+        mock.patch("moe_fragment.optim.muon.muon_stack", return_value=limit),
+        mock.patch("moe_fragment.optim.muon.orthogonalize", wraps=orthogonalize) as method,
+    ):
+        replace_with_updates(views, torch.float32)
+    assert sorted((len(call.args[0]) for call in method.call_args_list), reverse=True) == stacks
+    torch.testing.assert_close(matrices, expected, rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize("options", [{}, {"momentum": 0.5}])
@@ -80,7 +53,7 @@ def test_matches_torch_muon(options: dict[str, Any]) -> None:
         gradient = random_tensor((24, 40), step)
         theirs.grad, ours.grad = gradient.clone(), gradient
         our_muon.add_momentum(ours, gradient)
-        gradient.copy_(directions(gradient[None])[0])
+        replace_with_updates([gradient[None, None]], torch.float32)
         torch_muon.step()
         our_muon.step()
     moved = theirs.detach() - weights
@@ -91,7 +64,7 @@ def test_other_groups_match_adamw() -> None:
     weights = random_tensor((6, 5))
     reference, non_muon, matrix = (torch.nn.Parameter(weights.clone()) for _ in range(3))
     options = {"lr": 0.1, "betas": (0.8, 0.9), "eps": 1e-6}
-    adamw = torch.optim.AdamW([parameter_group([reference], 0.1, muon=False)], **options)
+    adamw = AdamW([parameter_group([reference], 0.1, muon=False)], **options)
     muon = MuonAdamW(
         [parameter_group([matrix], 0.1, muon=True), parameter_group([non_muon], 0.1, muon=False)], **options
     )
@@ -131,7 +104,7 @@ def test_gate_and_up_projection_are_two_matrices(transposed: bool, concatenated:
     fragmented: Any = SimpleNamespace(
         layers=(), stacked=lambda: [(name, SimpleNamespace(module=module), stack)]
     )
-    actual = find_muon_matrices(torch.nn.Module(), fragmented)[name].view(stack.detach().flatten())
+    actual = find_muon_matrices(torch.nn.Module(), fragmented)[name].view(stack.detach())[0]
     assert torch.equal(actual.mT if transposed else actual, torch.stack([gate, up]))
 
 

@@ -118,7 +118,8 @@ class ZeroShards(ShardedState):
             by_name,
             self.zero.dp_process_group if self._is_zero3 else self.zero.real_dp_process_group[0],
             gather,
-            next(self.engine.module.parameters()).dtype,
+            self.engine.device,
+            torch.bfloat16 if self.engine.deepspeed.bfloat16_enabled() else torch.float32,
             [name for name in by_name if equal_copies and self._is_replicated(name)],
         )
 

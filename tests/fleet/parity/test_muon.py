@@ -11,7 +11,7 @@ import torch
 
 from moe_fragment.fabric import OK
 from moe_fragment.observe import RunLog
-from moe_fragment.optim import distributed_muon
+from moe_fragment.optim import distributed_muon, muon
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.moves import Layout, check_resume_across_layouts
 from tests.fleet.parity.test_parity import assert_matches_single_process, check_agreement
@@ -101,7 +101,10 @@ def test_zero_stage_0(fleets: Fleets, zero: str) -> None:
 
 def train_in_rounds(rank: Rank, scenario: Scenario, elements: int) -> History:
     """Train while orthogonalizing at most `elements` values per rank at a time."""
-    with mock.patch.object(distributed_muon, "ROUND_ELEMENTS", elements):
+    with (
+        mock.patch.object(distributed_muon, "muon_stack", return_value=elements),
+        mock.patch.object(muon, "muon_stack", return_value=elements),
+    ):
         return train(rank, scenario)
 
 

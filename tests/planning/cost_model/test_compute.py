@@ -103,7 +103,7 @@ def test_muon_flops_match_the_flop_counter() -> None:
     import torch
     from torch.utils.flop_counter import FlopCounterMode
 
-    from moe_fragment.optim.muon import directions
+    from moe_fragment.optim.newton_schulz import orthogonalize
 
     width = 64
     shape = ModelShape(
@@ -116,7 +116,7 @@ def test_muon_flops_match_the_flop_counter() -> None:
         vocab_size=1,
     )
     with FlopCounterMode(display=False) as counter:
-        directions(torch.zeros(7, width, width))
+        orthogonalize(torch.zeros(7, width, width))
     assert orthogonalization_flops(shape) * 7 * width**2 == pytest.approx(counter.get_total_flops(), rel=0.02)
     requested = Job(model=shape, sequence_length=1, batch=1, optimizer="muon")
     more = layer_times(requested, SITE, tokens=0, updated_parameters=3e9).optimizer_s - 30 * 3e9 / 3e12
