@@ -1,8 +1,10 @@
 """Screen optimizers and syncs for pre-training on four sites, which one process simulates.
 
 A method is `exact`, `late`, or `diloco-H-RATE-MOMENTUM` with the outer learning rate and momentum. `iso` in place of
-`diloco` equalizes the singular values of the mean update. A codec may follow, as in `diloco-10-1-0.5-int4`. A run takes
-a few CPU minutes. Runs that are already recorded are skipped, and several processes may add to one record.
+`diloco` equalizes the singular values of the mean update. A codec may follow, as in `diloco-10-1-0.5-int4`. `quantized`
+is `exact` with the bit-identical Muon of a bf16 fleet.
+
+A run takes a few CPU minutes. Runs that are already recorded are skipped, and several processes may add to one record.
 """
 
 from __future__ import annotations
@@ -45,10 +47,10 @@ class Run:
 
 def parse_method(name: str) -> Method:
     """Return the method with this name."""
-    if name in (EXACT, "late"):
-        return Method(is_late=name == "late")
+    if name in (EXACT, "late", "quantized"):
+        return Method(is_late=name == "late", quantizes=name == "quantized")
     if (match := _LOCAL_STEPS.fullmatch(name)) is None:
-        raise ValueError(f"expected exact, late, or a name such as diloco-30-0.7-0.9, got {name}")
+        raise ValueError(f"expected exact, late, quantized, or a name such as diloco-30-0.7-0.9, got {name}")
     kind, every, rate, momentum, codec = match.groups()
     return Method(
         every=int(every),

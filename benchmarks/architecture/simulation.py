@@ -16,8 +16,8 @@ from moe_fragment.models.loss import micro_batch_losses
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.router import reset_router_load, router_load, routers, update_router_bias
 from moe_fragment.optim.lr_schedule import learning_rate
-from moe_fragment.optim.muon import MuonAdamW, directions, parameter_group
-from moe_fragment.optim.muon_parameters import MatrixLayout, find_muon_matrices
+from moe_fragment.optim.muon import MuonAdamW, parameter_group, replace_with_updates
+from moe_fragment.optim.muon_parameters import find_muon_matrices
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.train import TrainConfig
 from moe_fragment.sync.outer_optimizer import OuterSGD
@@ -32,6 +32,8 @@ class Method:
 
     is_late: bool = False
     """Whether the summed gradient is applied one step late, which would hide its transfer."""
+    quantizes: bool = False
+    """Whether Muon orthogonalizes all matrices as it does the replicas of a bf16 model, instead of in fp32."""
     every: int = 0
     """The local steps between outer steps."""
     outer_rate: float = 1.0
@@ -45,8 +47,9 @@ class Method:
 class Site:
     """A copy of the model with its optimizer."""
 
-    def __init__(self, model: Any, train: TrainConfig) -> None:
+    def __init__(self, model: Any, train: TrainConfig, *, quantizes: bool = False) -> None:
         self.model = model
+        self._quantizes = quantizes
         self._train = train
         unused = cast(Any, None)
         whole = Fragmented(placement=unused, cluster=0, layers=expert_layers(model), statistics=unused)
@@ -77,11 +80,13 @@ class Site:
 
     def update(self, step: int) -> None:
         """Apply the gradients, and update the routers' biases."""
+        views = []
         for name, parameter in self.model.named_parameters():
             if name in self._muon_names and parameter.grad is not None:
                 self._optimizer.add_momentum(parameter, parameter.grad)
-                matrices_NMRC = _matrices(parameter.grad, self.matrices[name])
-                matrices_NMRC.copy_(directions(matrices_NMRC.flatten(0, 1)).view_as(matrices_NMRC))
+                views.append(self.matrices[name].view(parameter.grad))
+        dtype = torch.bfloat16 if self._quantizes else torch.float32
+        replace_with_updates(views, dtype, reproducible=self._quantizes)
         for group in self._optimizer.param_groups:
             group["lr"] = learning_rate(self._train, step)
         self._optimizer.step()
@@ -93,11 +98,6 @@ class Site:
     def weights(self) -> torch.Tensor:
         """Return a flattened copy of the parameters."""
         return parameters_to_vector(self.model.parameters())
-
-
-def _matrices(values: torch.Tensor, layout: MatrixLayout) -> torch.Tensor:
-    """View a parameter as [experts, fused projections, rows, columns]."""
-    return values.view(-1, *layout.shape).movedim(1 + layout.count_dim, 1)
 
 
 class OuterSteps:
@@ -134,7 +134,7 @@ class OuterSteps:
         sizes = {name: parameter.numel() for name, parameter in site.model.named_parameters()}
         for name, values in zip(sizes, update.split(list(sizes.values())), strict=True):
             if name in site.matrices:
-                matrices = _matrices(values, site.matrices[name])
+                matrices = site.matrices[name].view(values)
                 left, singular_values, right = torch.linalg.svd(matrices, full_matrices=False)
                 matrices.copy_(singular_values.mean(-1)[..., None, None] * (left @ right))
 
@@ -148,7 +148,7 @@ def simulate(recipe: Recipe, method: Method, num_sites: int) -> float:
     count = train.global_batch_size // len(names)
     model = build_model(recipe.model, data.tokenizer).train()
     copies = num_sites if method.every else 1
-    sites = [Site(copy.deepcopy(model), train) for _ in range(copies)]
+    sites = [Site(copy.deepcopy(model), train, quantizes=method.quantizes) for _ in range(copies)]
     outer_steps = OuterSteps(sites, method)
     in_flight: list[torch.Tensor | None] = [None for _ in model.parameters()]
     for step in range(train.steps):
