@@ -6,10 +6,8 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
-from moe_fragment.codecs.chunks import chunk_size
-from moe_fragment.sync.batched_copies import batched_by_size, concatenate
 from moe_fragment.sync.canonical import FlatRun
-from moe_fragment.sync.norms import SquareNorms
+from moe_fragment.sync.norms import square_sum
 from moe_fragment.sync.sharded_state import Shard
 
 
@@ -38,12 +36,7 @@ class BufferRanges:
 
 
 def squared_norms(flats: Sequence[torch.Tensor], *subsets: BufferRanges) -> list[float]:
-    """Return the squared L2 norm of each subset of `flats`, accumulated in fp64. Waits for the device at most once."""
+    """Return the squared L2 norm of each subset of `flats`. Waits for the device at most once."""
     views = [subset.views(flats) for subset in subsets]
     device = next((parts[0].device for parts in views if parts), torch.device("cpu"))
-    limit_bytes = torch.float32.itemsize * chunk_size(sum(map(len, flats)), device)
-    norms = SquareNorms(len(subsets), device)
-    for index, parts in enumerate(views):
-        for batch in batched_by_size(parts, limit_bytes):
-            norms.add(index, concatenate(batch, device))
-    return norms.totals()
+    return torch.stack([square_sum(parts, device) for parts in views]).tolist()

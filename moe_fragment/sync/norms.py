@@ -1,13 +1,33 @@
-"""Squared norms of long vectors in fp64, without an fp64 copy of the whole vector."""
+"""Squared norms of long vectors.
+
+Gradients are measured in every step, by `square_sum` in one pass. The updates of outer steps are measured in fp64, by
+`SquareNorms`, because their checks must tell a huge value from one that is not finite.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import torch
 
 from moe_fragment.codecs.chunks import chunks
 
 CHUNK = 1 << 15
-"""Number of elements converted to fp64 at a time on a CPU: 256 KiB, which fits in cache."""
+"""Number of elements that a CPU measures at a time. They fit in its cache in fp64, and their fp32 sum is accurate."""
+_ACCELERATOR_CHUNK = 1 << 28
+
+
+def square_sum(parts: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:
+    """Return the sum of the squares of 1-D tensors on `device`, as an fp64 scalar, without a copy or a wait.
+
+    Only the chunks' norms are added in fp64, so the result is infinite if one of them exceeds 1e19.
+    """
+    size = CHUNK if device.type == "cpu" else _ACCELERATOR_CHUNK
+    pieces = [piece for part in parts if len(part) for piece in part.detach().split(size)]
+    if not pieces:
+        return torch.zeros((), dtype=torch.float64, device=device)
+    norms = torch.stack(torch._foreach_norm(pieces)).double()
+    return norms.dot(norms)
 
 
 class SquareNorms:
@@ -43,10 +63,3 @@ class SquareNorms:
         if self._on_device is not None:
             return self._on_device.tolist()
         return [float(sum(terms)) for terms in self._terms]
-
-
-def square_norm(vector: torch.Tensor) -> float:
-    """Return the squared L2 norm of a 1-D tensor, accumulated in fp64 in a fixed order."""
-    norms = SquareNorms(1, vector.device)
-    norms.add(0, vector.detach())
-    return norms.totals()[0]

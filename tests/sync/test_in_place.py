@@ -82,7 +82,10 @@ def test_error_norms_equal_those_of_whole_vectors(spec: Any) -> None:
     work = update.clone()
     own = EncodedUpdate(codec, codec.encode(update), work, work)
     sent = codec.decode(own.payload, SIZE)
-    assert own.decode() == [norms.square_norm(part) for part in (update - sent, update - sent + sent, sent)]
+    whole = norms.SquareNorms(3, update.device)
+    for index, part in enumerate((update - sent, update - sent + sent, sent)):
+        whole.add(index, part)
+    assert own.decode() == whole.totals()
 
 
 @pytest.mark.parametrize("first", [0, 30 * 10**9])

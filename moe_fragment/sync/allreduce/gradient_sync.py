@@ -30,7 +30,7 @@ from moe_fragment.sync.buffer_ranges import BufferRanges, squared_norms
 from moe_fragment.sync.canonical import clip
 from moe_fragment.sync.error_feedback import discard_corrupt_residual, settle_residual
 from moe_fragment.sync.merge import DivideBy
-from moe_fragment.sync.norms import SquareNorms, square_norm
+from moe_fragment.sync.norms import square_sum
 from moe_fragment.sync.sharded.codec import ChunkReader
 from moe_fragment.sync.sharded.device import HostBuffers
 from moe_fragment.sync.sharded.payloads import splice_block
@@ -109,7 +109,7 @@ class GradientSync:
 
         Returns:
             On a gateway, the squared L2 norm of its slice of the summed gradient. Other ranks return 0.
-            The norm is computed in fp64 and is equal on all clusters up to rounding. It is NaN if any cluster's
+            The norm is equal on all clusters up to rounding. It is NaN if any cluster's
             gradient was not finite, and undefined if the transfer failed.
         """
         if self._rail_ranges:  # A single cluster needs no copy of its gradients on the host.
@@ -191,7 +191,7 @@ class GradientSync:
 
     def _finish_all_reduce(self, interval: torch.Tensor, flats: Sequence[torch.Tensor]) -> float:
         self._wait_for_transfer()
-        squared = square_norm(interval) if self._fabric.is_gateway else 0.0
+        squared = float(square_sum([interval], interval.device)) if self._fabric.is_gateway else 0.0
         self.vector.distribute(interval, flats)
         return squared
 
@@ -223,17 +223,17 @@ class GradientSync:
         raw_square = 0.0
         if self._feedback is not None:  # overlaps with the transfer
             decay = self._feedback.decay
-            raw_square = math.fsum(square_norm(gradient(chunk)) for chunk in owned.chunks)
+            raw_square = float(sum(square_sum([gradient(chunk)], owned.device) for chunk in owned.chunks))
         arrived, payloads = self._wait_for_transfer()
         if fabric.cluster_min(int(arrived)) and fabric.cluster in among:
             sums = compressed.decode_sum(fabric.group, payloads, among, gradient, self._divide_by)
         else:  # a cluster that takes no part in the sum keeps its gradient
             sums = ((chunk, gradient(chunk).to(owned.device)) for chunk in owned.chunks)
         buffers = owned.open(flats, read=False)
-        norms = SquareNorms(len(fabric.gateways), owned.device)
+        by_rail = torch.zeros(len(fabric.gateways), dtype=torch.float64, device=owned.device)
         try:
             for chunk, total in sums:
-                norms.add(chunk.rail, total)
+                by_rail[chunk.rail].add_(square_sum([total], owned.device))
                 owned.write(buffers, chunk, total)
         except NonFiniteError:
             owned.distribute(torch.tensor(torch.nan).expand(owned.size), flats)
@@ -241,7 +241,7 @@ class GradientSync:
         owned.flush(buffers)
         error, codec_input, _ = compressed.squares
         self.codec_loss = error, codec_input, decay**2 * error, raw_square
-        return self._sum_for_gateway(norms.totals())
+        return self._sum_for_gateway(by_rail.tolist())
 
     def _sum_for_gateway(self, by_rail: list[float]) -> float:
         """Sum one number per rail over the cluster's ranks. A gateway returns its rail's sum, and other ranks 0."""
