@@ -51,6 +51,7 @@ EXPERTS = {"experts", "experts' gradients"}
 BLOCKS = EXPERTS | {"attention and router", "shared experts"}
 MODULES = SMALL | EXPERTS | {"router scores", "routing weights", "router losses", "MLP activation"}
 """The regions of a layer whose modules have hooks."""
+OPTIMIZER = {"Muon momentum", "Muon normalization", "Muon iteration", "Muon update", "AdamW"}
 
 
 def train(rank, recipe, compiling, chunks_loss):
@@ -85,9 +86,14 @@ def assert_matches_eager(fleets, home, recipe, regions, chunks_loss=False):
     assert_identical_trunks(home, compiled)
 
 
+def is_checked(key):
+    """Select matrices, norms and the embedding, which have different optimizers or parameter groups."""
+    return "self_attn" in key or "embed_tokens" in key
+
+
 def assert_identical_trunks(home, recipe):
     state = state_of(home, recipe, STEPS)
-    trunk = [key.removeprefix("ada ") for key in state if key.startswith("ada ") and "self_attn" in key]
+    trunk = [key.removeprefix("ada ") for key in state if key.startswith("ada ") and is_checked(key)]
     assert trunk
     for key in trunk:
         if not key.startswith("feedback"):  # each cluster has its own compression error
@@ -166,17 +172,17 @@ def test_lora(fleets, tmp_path, zero):
     assert_matches_eager(fleets, tmp_path, recipe, SMALL | EXPERTS | {"MLP activation"})
 
 
-@pytest.mark.parametrize("overlaps", [False, True])
-def test_replicas_stay_identical_if_only_one_cluster_compiles(fleets, tmp_path, overlaps):
+@pytest.mark.parametrize(("overlaps", "zero"), [(False, "zero2-bf16"), (True, "zero1-fp32")])
+def test_replicas_stay_identical_if_only_one_cluster_compiles(fleets, tmp_path, overlaps, zero):
     sections = {
         "sync": {"codec": "int8", "overlap_grad_reduce": overlaps},
         "experts": {"dispatch_quantization": "int8"},
     }
-    recipe = recipe_for(tmp_path, sections=sections, optimizer="muon", **TRAIN)
+    recipe = recipe_for(tmp_path, zero=zero, sections=sections, optimizer="muon", **TRAIN)
     codecs = {
         f"{kind} {what}" for kind in ("sync", "dispatch") for what in ("quantization", "dequantization")
     }
-    assert run(fleets, recipe, ["ada"]) >= codecs
+    assert run(fleets, recipe, ["ada"]) >= codecs | OPTIMIZER
     assert_identical_trunks(tmp_path, recipe)
     events = RunLog(tmp_path / "run").events
     assert events.query("kind == 'compiled'")["cluster"].tolist() == ["ada"]

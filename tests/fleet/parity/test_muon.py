@@ -11,7 +11,7 @@ import torch
 
 from moe_fragment.fabric import OK
 from moe_fragment.observe import RunLog
-from moe_fragment.optim import distributed_muon, muon
+from moe_fragment.optim import distributed_muon, exact, muon
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.moves import Layout, check_resume_across_layouts
 from tests.fleet.parity.test_parity import assert_matches_single_process, check_agreement
@@ -116,6 +116,38 @@ def test_trunk_is_bit_identical_across_layouts_and_chunk_sizes(fleets: Fleets, z
     hashes = first[0][0].trunk_hashes
     assert len(set(hashes)) == 3
     assert all(history.trunk_hashes == hashes for actual in others for ranks in actual for history in ranks)
+
+
+def train_in_another_order(rank: Rank, scenario: Scenario, integer_norm: int) -> History:
+    """Train while the second cluster adds the terms of Muon's matmuls in a random order."""
+    multiply = exact._bmm
+    generator = torch.Generator().manual_seed(0)
+
+    def permuted(left: torch.Tensor, right: torch.Tensor, in_bf16: bool) -> torch.Tensor:
+        order = torch.randperm(left.shape[2], generator=generator)
+        return multiply(left[:, :, order], right[:, order], in_bf16)
+
+    with mock.patch.multiple(
+        exact, _bmm=permuted if rank.place.cluster else multiply, _INTEGER_NORM=integer_norm
+    ):
+        return train(rank, scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("zero", "integer_norm"),
+    [("zero2-bf16", exact._INTEGER_NORM), ("zero1-fp32", exact._INTEGER_NORM), ("zero1-fp32", 2**20)],
+    ids=["bf16", "fp32", "control"],
+)
+def test_replicas_ignore_the_summation_order(fleets: Fleets, zero: str, integer_norm: int) -> None:
+    """The control shows that the order matters once the integers are too large for exact sums."""
+    scenario = Scenario(sizes=(2, 1), zero=zero, layout="hot", optimizer="muon", steps=3)
+    (first, _), (second,) = fleets(2, 1).run(train_in_another_order, scenario, integer_norm)
+    replicas = first.final.keys() & second.final.keys()
+    assert any("#" in name for name in replicas)
+    is_identical = all(torch.equal(first.final[name], second.final[name]) for name in replicas)
+    assert is_identical == (integer_norm == exact._INTEGER_NORM)
+    assert len(set(first.trunk_hashes)) == 3
 
 
 @pytest.mark.parametrize("zero", ["zero1-bf16", "zero2-bf16", "zero3-bf16"])
