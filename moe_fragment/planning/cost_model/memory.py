@@ -64,12 +64,10 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.activation_checkpointing import count_recomputed
-from moe_fragment.settings.train import gradient_chunk
+from moe_fragment.settings.train import gradient_chunk, muon_stack
 
-MUON_CHUNK = 2**22
-"""Elements that Muon orthogonalizes at a time on one rank, unless a single matrix is larger."""
-MUON_WORKSPACE_BYTES = 56.0
-"""Muon's workspace per element: the communication buffer and up to five fp64 products."""
+MUON_WORKSPACE_BYTES = 40.0
+"""Muon's workspace per element of a stack: 12 bytes to gather sharded matrices, and the temporaries of a replica."""
 LOADING_BYTES = 8.0
 """Host bytes per element while a parameter is loaded: fp32 copies in the checkpoint's and the model's layout."""
 MMAP_THRESHOLD_BYTES = 2**25
@@ -227,15 +225,18 @@ class _Rank:
         shared = self.engine.partitioned_parameters(stage, trained)
         ends = stage.end_parameters(trained, tied=not self.counts.head)  # These never use Muon.
         muon_share = 1 - ends / shared if self.job.optimizer == "muon" and shared else 0.0
-        state = zero_state(shared, self.job.dtype, zero, self.width, offload=offload, muon_share=muon_share)
+        state = zero_state(shared, self.job.dtype, zero, self.width, muon_share=muon_share)
         state, extra_gradients = with_split_state(state, self.job, self.candidate.tensor_parallel, self.width)
         shard = stage.sparse * self.shard_experts * trained.one_expert
         experts = expert_parallel_state(shard, self.job.dtype, muon_share=float(self.job.optimizer == "muon"))
         frozen, frozen_shard = self.frozen_bytes(stage, trained)
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 has separate accumulation and step buffers.
+        is_unsharded = self.engine.has_unsharded_gradients
         if self.candidate.overlap_grad_reduce:
-            extra_gradients += 4.0 * self.in_buckets(stage, trained)
-        if self.candidate.delay_wgrad and not self.candidate.expert_parallel:
+            # With unsharded gradients, a rank copies only its part of each bucket, and a single rank nothing.
+            copies = (self.width > 1) / self.width if is_unsharded else 1.0
+            extra_gradients += 4.0 * copies * self.in_buckets(stage, trained)
+        if self.candidate.delay_wgrad and not (self.candidate.expert_parallel or is_unsharded):
             extra_gradients += 4.0 * stage.sparse * self.experts * trained.one_expert
         saved = state.masters + state.moments + experts.masters + experts.moments
         saved += self.outer.copies + self.outer.error_feedback / 2  # The pending residual is not saved.
@@ -343,11 +344,11 @@ class _Rank:
     def retained(self, stage: StageLayers, trained: TrainableParameters, saved_bytes: float) -> float:
         """Return the bytes of small tensors that stay resident on a CPU after they are freed.
 
-        Gradients reuse the memory of activations. Only ZeRO-1 frees all its gradients at once.
+        Gradients reuse the memory of activations. Only ZeRO-1 with offloading frees all its gradients at once.
         """
         is_small = self.item * self.tokens * self.job.model.hidden_size < MMAP_THRESHOLD_BYTES
         freed = saved_bytes if is_small else 0.0
-        if self.candidate.zero != 1 or self.engine.has_bf16_optimizer:
+        if self.candidate.zero != 1 or self.engine.accumulates_in_place:
             return freed
         groups = self.engine.gradient_tensors(stage, trained)
         return max(freed, sum(4.0 * total for size, total in groups if 4 * size < MMAP_THRESHOLD_BYTES))
@@ -355,7 +356,7 @@ class _Rank:
     def step_workspace(self, state: ModelState, experts: ModelState, muon_share: float) -> float:
         """Return the bytes of temporary memory that the optimizer step needs.
 
-        The gradient norm and AdamW work on one chunk at a time. Muon needs orthogonalization buffers.
+        AdamW works on one chunk at a time. Muon needs orthogonalization buffers.
         """
         shape = self.job.model
         matrices = 0.0
@@ -365,9 +366,8 @@ class _Rank:
                 shape.moe_intermediate_size or 0,
                 shape.num_heads * shape.head_width,
             )
-            matrices = min(
-                muon_share * state.updated + experts.updated, max(MUON_CHUNK, shape.hidden_size * widest)
-            )
+            stack = max(muon_stack(on_cpu=self.on_cpu), shape.hidden_size * widest)
+            matrices = min(muon_share * state.updated + experts.updated, stack)
         if self.candidate.offload:  # Muon still orthogonalizes on the accelerator.
             return 4.0 * muon_share * state.updated + MUON_WORKSPACE_BYTES * matrices
         chunk = min(state.updated + experts.updated, gradient_chunk(on_cpu=self.on_cpu))

@@ -5,12 +5,11 @@ Bytes per trainable parameter, for d data-parallel ranks and b bytes per weight:
 | | weights | gradients | fp32 master | Adam moments |
 |---|---|---|---|---|
 | ZeRO-0 | b | b | 4 (none in fp32) | 8 |
-| ZeRO-1 | b | 4 (6 in bf16) | 4 / d | 8 / d |
+| ZeRO-1 | b | 4 | 4 / d | 8 / d |
 | ZeRO-2 | b | 4 / d | 4 / d | 8 / d |
 | ZeRO-3 | b / d | 4 / d | 4 / d | 8 / d |
 
-ZeRO-1 in bf16 (`runtime/bf16_optimizer.py`) keeps unsharded fp32 and bf16 gradients, so ZeRO-2 needs less memory. A
-recipe's ZeRO-0 runs, and is estimated, as ZeRO-1.
+A recipe's ZeRO-0 runs, and is estimated, as ZeRO-1.
 
 The planner and the measured pipeline partitions both use these estimates.
 """
@@ -69,21 +68,12 @@ def frozen_expert_bytes(job: Job, zero: int) -> int:
     return ITEM_BYTES["bf16" if trainable and trainable.bf16_checkpoint and zero < 3 else job.dtype]
 
 
-def uses_bf16_optimizer(dtype: str, zero: int, offload: bool) -> bool:
-    """Return whether DeepSpeed uses `BF16_Optimizer` with these settings.
-
-    This affects memory use: that optimizer neither shards gradients nor preallocates a gradient reduction bucket.
-    """
-    return zero == 1 and dtype == "bf16" and not offload
-
-
 def zero_state(
     parameters: float,
     dtype: Literal["bf16", "fp16", "fp32"],
     zero: Literal[0, 1, 2, 3],
     width: int,
     *,
-    offload: bool = False,
     muon_share: float = 0.0,
 ) -> ModelState:
     """Return the bytes of weights, gradients and optimizer state on one rank under ZeRO.
@@ -98,8 +88,6 @@ def zero_state(
     if zero == 0:
         gradients = item * parameters  # Plain data parallelism accumulates in the weights' dtype.
         masters = 0.0 if dtype == "fp32" else masters
-    elif uses_bf16_optimizer(dtype, zero, offload):
-        gradients += item * parameters
     return ModelState(
         weights=item * (share if zero == 3 else parameters),
         gradients=gradients,

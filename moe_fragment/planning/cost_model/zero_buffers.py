@@ -7,15 +7,14 @@ from dataclasses import dataclass
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.activations import ITEM_BYTES
 from moe_fragment.planning.cost_model.layout import StageLayers
-from moe_fragment.planning.cost_model.model_state import uses_bf16_optimizer
 from moe_fragment.planning.cost_model.parameters import Parameters, TrainableParameters
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.settings.deepspeed import PARTLY_FROZEN_BUCKET
 
 BUCKET = 500_000_000
-"""DeepSpeed's default `reduce_bucket_size`, in elements. DeepSpeed allocates the whole bucket even for a smaller model,
-unless ZeRO-1's bf16 optimizer is used."""
+"""DeepSpeed's default `reduce_bucket_size`, in elements. Under ZeRO-3 and with offloading, DeepSpeed allocates the
+whole bucket even for a smaller model."""
 MAX_LIVE = 1_000_000_000
 """Parameters that ZeRO-3 keeps gathered because they are used again soon (`stage3_max_reuse_distance`, default)."""
 STACKED_SHARE = 2 / 3
@@ -46,9 +45,14 @@ class ZeroBuffers:
         return self.site.accelerator == "cpu"
 
     @property
-    def has_bf16_optimizer(self) -> bool:
-        """Whether DeepSpeed uses the optimizer that needs no bucket."""
-        return uses_bf16_optimizer(self.job.dtype, self.candidate.zero, self.candidate.offload)
+    def accumulates_in_place(self) -> bool:
+        """Whether the trainer's persistent buffers replace DeepSpeed's accumulation and reduction."""
+        return self.candidate.zero in (1, 2) and not self.candidate.offload
+
+    @property
+    def has_unsharded_gradients(self) -> bool:
+        """Whether these buffers hold all of a stage's gradients, which are then reduced once per step, in place."""
+        return self.accumulates_in_place and (self.candidate.zero == 1 or self.width == 1)
 
     def partitioned_parameters(self, stage: StageLayers, counts: Parameters | TrainableParameters) -> float:
         """Count the parameters of a pipeline stage that ZeRO manages.
@@ -73,8 +77,10 @@ class ZeroBuffers:
         """Return a micro-batch's temporary bytes for weight gradients, reduction buckets and gathered parameters."""
         item = self.item
         zero = self.candidate.zero
-        if not zero or self.has_bf16_optimizer:
+        if not zero:
             return 0.0
+        if self.accumulates_in_place:
+            return item * self.largest_layer(trained) + self.reduction_workspace(stage, trained)
         allocated, filled = self.bucket_bytes(self.partitioned_parameters(stage, trained))
         if zero == 1:  # The bucket is allocated now, but filled after the backward pass.
             return 0.0 if self.on_cpu else allocated
@@ -91,10 +97,7 @@ class ZeroBuffers:
         default = BUCKET if self.job.model.trainable is None else PARTLY_FROZEN_BUCKET
         size = self.job.reduce_bucket_size or default
         item = self.item if self.candidate.zero == 2 else 4
-        is_plain_zero1 = self.candidate.zero == 1 and self.job.dtype == "fp32" and not self.candidate.offload
-        # The trainer then skips the reduction, but DeepSpeed still allocates the bucket.
-        is_unused = is_plain_zero1 and self.site.ranks == 1
-        filled = 0.0 if is_unused else item * min(size, parameters)
+        filled = item * min(size, parameters)
         # Host pages are allocated only when they are first written.
         return filled if self.on_cpu else item * size, filled
 
@@ -111,22 +114,15 @@ class ZeroBuffers:
     def reduction_workspace(self, stage: StageLayers, trained: TrainableParameters) -> float:
         """Return the temporary bytes for reducing gradients within the cluster after the last backward pass."""
         zero, shared = self.candidate.zero, self.partitioned_parameters(stage, trained)
-        if not zero:
+        if not zero or self.has_unsharded_gradients:
             return 0.0
-        if self.has_bf16_optimizer:  # It converts one gradient at a time to fp32.
-            sizes = (size for size, _ in self.gradient_tensors(stage, trained))
-            return 4.0 * max(*sizes, trained.outsized_weight)
         allocated, filled = self.bucket_bytes(shared)
+        if self.accumulates_in_place:  # The gradients of a bucket are concatenated for one owner at a time.
+            return filled + min(filled, self.item * shared / self.width)
         if zero == 3:
             return allocated
         # The bucket is copied for the all-reduce, unless it holds a single slice.
         copied = filled if self.width > 1 or self.item < 4 else 0.0
-        shard = 0.0 if self.candidate.offload else 4.0 * shared / self.width
-        if zero == 1:  # Gradients move into the bucket, and this rank's shard is then copied out of it.
-            return allocated - filled + max(copied, shard)
-        if self.item < 4:
-            return allocated + copied
-        # In fp32, each micro-batch allocates a new shard after its first all-reduce. The step reorders it into a copy.
-        return max(
-            shard, allocated + max(copied, shard) - (shard if self.candidate.micro_batches == 1 else 0.0)
-        )
+        if zero == 1:  # Gradients move into the bucket.
+            return allocated - filled + copied
+        return allocated + copied

@@ -28,11 +28,12 @@ def held_bytes_per_parameter(rank: Rank, recipe: dict[str, Any]) -> float:
     with run_on(rank, recipe) as run:
         zero = run.fleet.backend.deepspeed.optimizer
         weights = [weight for group in zero.bf16_groups for weight in group]
-        accumulate = zero.update_hp_grads
+        gradients = run.fleet.backend.gradients
+        finish = gradients.finish_backward
         held = []
 
-        def accumulate_and_count(**options: Any) -> None:
-            accumulate(**options)
+        def finish_and_count(**options: Any) -> None:
+            finish(**options)
             tensors = [
                 *weights,
                 *(weight.grad for weight in weights if weight.grad is not None),
@@ -43,7 +44,7 @@ def held_bytes_per_parameter(rank: Rank, recipe: dict[str, Any]) -> float:
             storages = [tensor.untyped_storage() for tensor in tensors]
             held.append(sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values()))
 
-        with mock.patch.object(zero, "update_hp_grads", accumulate_and_count):
+        with mock.patch.object(gradients, "finish_backward", finish_and_count):
             run.train()
         return held[-1] / sum(weight.numel() for weight in weights)
 

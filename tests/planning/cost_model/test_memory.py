@@ -7,12 +7,11 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.optim import distributed_muon
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model import activations
 from moe_fragment.planning.cost_model.layout import dispatched_tokens, expert_rows, stages
-from moe_fragment.planning.cost_model.memory import MUON_CHUNK, Memory, memory
+from moe_fragment.planning.cost_model.memory import Memory, memory
 from moe_fragment.planning.cost_model.outer_state import outer_state
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.cost_model.zero_buffers import BUCKET
@@ -89,7 +88,7 @@ def test_zero_3_is_18_bytes_per_parameter_and_rank(shape: ModelShape, ranks: int
 
 @pytest.mark.parametrize(
     ("zero", "whole", "shared"),
-    [(0, 2 + 2 + 12, 0), (1, 2 + 6, 12), (2, 2, 16), (3, 0, 18)],
+    [(0, 2 + 2 + 12, 0), (1, 2 + 4, 12), (2, 2, 16), (3, 0, 18)],
 )
 def test_bytes_per_parameter_in_bf16(zero: int, whole: int, shared: int) -> None:
     total = count(LLAMA_3_8B).total
@@ -118,7 +117,6 @@ def test_muon_keeps_one_moment_for_decoder_layers(spread: bool) -> None:
     inside = counts.total - counts.embedding - counts.head - counts.last_norm
     assert result["adamw"].states - result["muon"].states == pytest.approx(4 * inside / 8)
     assert result["muon"].total < result["adamw"].total
-    assert MUON_CHUNK == distributed_muon.ROUND_ELEMENTS
 
 
 def test_zero_2_is_within_deepspeeds_estimate() -> None:

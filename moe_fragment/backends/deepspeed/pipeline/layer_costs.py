@@ -75,7 +75,7 @@ def parameter_bytes(
         state = expert_parallel_state(max(expert_shares) / sum(expert_shares), dtype)
     else:
         zero = config.get("zero_optimization", {}).get("stage", 1)
-        state = zero_state(1, dtype, zero, width, offload=offloads(config))
+        state = zero_state(1, dtype, zero, width)
         if offloads(config) and not on_cpu:
             state = state.without_offloaded(zero)
     return ParameterBytes(trainable=state.total_bytes, frozen=state.weights)

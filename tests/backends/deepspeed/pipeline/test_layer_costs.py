@@ -27,7 +27,7 @@ def state_bytes(model, zero: int, **options) -> float:
     return sum(cost.state_bytes for cost in costs)
 
 
-@pytest.mark.parametrize(("zero", "expected"), [(1, 9.5), (2, 4.0), (3, 2.25)])
+@pytest.mark.parametrize(("zero", "expected"), [(1, 7.5), (2, 4.0), (3, 2.25)])
 def test_partition_and_planner_agree(zero: int, expected: float) -> None:
     model = build("fragment", tie_word_embeddings=False)
     count = model.num_parameters()
