@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
 import torch
@@ -35,11 +36,15 @@ def copy_arguments(args: Sequence[Any]) -> tuple[Any, ...]:
 
 
 def _detach(value: Any) -> Any:
+    """Detached tensors also have no `.grad`. Dynamo refuses a bf16 parameter whose `.grad` is an fp32 accumulator."""
     if isinstance(value, nn.Module):
         view = module_view(value)
         for store in ("_parameters", "_buffers", "_modules"):
             vars(view)[store] = {name: _detach(member) for name, member in vars(view)[store].items()}
         return view
+    if is_dataclass(value) and not isinstance(value, type):
+        members = {each.name: getattr(value, each.name) for each in fields(value) if each.init}
+        return replace(value, **tree_map(_detach, members))
     return _as_leaf(value.detach(), like=value) if isinstance(value, Tensor) else value
 
 

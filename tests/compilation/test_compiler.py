@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import pytest
 import torch
@@ -38,6 +39,25 @@ def test_one_graph_serves_all_token_counts():
             assert_eager_gradients(scaled_sine, inputs(tokens))
     assert compiler.report.graphs == {"scaled sine": 1}
     assert (compiler.report.compiled_calls, compiler.report.eager_calls.total()) == (4, 3)
+
+
+@dataclass(frozen=True)
+class Weights:
+    stacks: dict[str, torch.Tensor]
+
+
+@region("held weight", x_TD=[0])
+def times_held_weight(x_TD, weights):
+    return x_TD * weights.stacks["weight"]
+
+
+def test_parameter_with_an_fp32_accumulator_is_compiled():
+    weight = torch.nn.Parameter(torch.ones(4, dtype=torch.bfloat16))
+    weight.grad_dtype = None
+    weight.grad = torch.zeros(4)
+    with compiling() as compiler, torch.no_grad():  # As in a backward pass.
+        times_held_weight(torch.ones(3, 4, dtype=torch.bfloat16), Weights({"weight": weight}))
+    assert (compiler.report.compiled_calls, compiler.report.failures) == (1, {})
 
 
 def test_nothing_is_compiled_after_the_warm_up():
