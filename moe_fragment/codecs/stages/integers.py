@@ -75,12 +75,14 @@ class _Integer(BlockFormat, IntegerOptions):
     def dequantize(
         self, packed: torch.Tensor, table: torch.Tensor, out: torch.Tensor, scratch: Scratch
     ) -> None:
-        codes = self._unpack(packed, len(out), scratch)
+        # The region only reads the codes, so it can take whole bytes straight from the payload.
+        uses_region = is_compiling_regions()
+        codes = packed if uses_region and self.width == 8 else self._unpack(packed, len(out), scratch)
         if codes.amax().item() > 2 * self.levels:
             raise ValueError(
                 f"corrupt payload: found an int{self.width} code above {2 * self.levels}, the largest valid code"
             )
-        if is_compiling_regions():
+        if uses_region:
             for blocks in by_block(self.block, table, codes, out):
                 _scale_levels(*blocks, self.levels)
             return

@@ -14,6 +14,7 @@ import torch
 
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.stage import Decoder
+from moe_fragment.compilation.region import region
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.sync.merge import DivideBy, decoded_sum
 from moe_fragment.sync.sharded.codec import ChunkReader
@@ -52,7 +53,9 @@ class CompressedSum(CompressedMean):
                 if pending is None
                 else staged(pending[chunk.span], self._device) as encoded
             ):
-                decode_own = _leaving_error(self._decoder(own, chunk), encoded, squares)
+                decode_own = _measuring_error(
+                    self._decoder(own, chunk), encoded, squares, pending is not None
+                )
                 if self._is_requantized(weights):  # the result includes this cluster's gradient
                     self._discard(decode_own, total)
                 else:
@@ -78,18 +81,24 @@ class CompressedSum(CompressedMean):
             decode(span, self._codec.scratch.get("terms", len(part), torch.float32, like.device))
 
 
-def _leaving_error(decode: Decoder, encoded: torch.Tensor, squares: torch.Tensor) -> Decoder:
-    """Return a decoder that also replaces `encoded`, the vector behind its payload, with the compression error.
+def _measuring_error(
+    decode: Decoder, encoded: torch.Tensor, squares: torch.Tensor, keeps_error: bool
+) -> Decoder:
+    """Return a decoder that also compares its values with `encoded`, the vector behind its payload.
 
-    It adds the squared norms of that error and of the vector to `squares`. They are only reported, so each part is
-    measured in fp32.
+    It adds the squared norms of the compression error and of the vector to `squares`. They are only reported, so each
+    part is measured in fp32. With `keeps_error`, it replaces `encoded` with the error.
     """
 
-    def decode_and_subtract(span: slice, out: torch.Tensor) -> None:
+    def decode_and_compare(span: slice, out: torch.Tensor) -> None:
         decode(span, out)
-        values = encoded[span]
-        squares[1].add_(values.dot(values))
-        values.sub_(out)
-        squares[0].add_(values.dot(values))
+        squares.add_(_error_squares(encoded[span], out, keeps_error))
 
-    return decode_and_subtract
+    return decode_and_compare
+
+
+@region("sync error", values=[0], decoded=[0])
+def _error_squares(values: torch.Tensor, decoded: torch.Tensor, keeps_error: bool) -> torch.Tensor:
+    norm = torch.linalg.vector_norm(values)
+    error = values.sub_(decoded) if keeps_error else values - decoded
+    return torch.stack([torch.linalg.vector_norm(error), norm]).square()
