@@ -20,6 +20,7 @@ KERNELS = (
     "Mamba-2",
     "chunked loss",
     "AdamW",
+    "optimizers on replicas",
     "codecs",
     "token packing",
     "outer step",

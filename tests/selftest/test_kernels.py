@@ -31,7 +31,8 @@ FAULTS = {
     "quantized experts": ("experts.quantized_weight.dequantize", lambda out, *_: out * 1.001),
     "attention": ("models.attention.functional._run_kernel", lambda out, *_: (out + out.detach()) / 2),
     "chunked loss": ("models.loss.chunked._linear", lambda out, *_: out * 1.001),
-    "AdamW": ("optim.adamw.adamw", lambda _, weights, *__: weights[0][-1:].zero_()),
+    "AdamW": ("optim.adamw._update", lambda _, weight, *__: weight[-1:].zero_()),
+    "optimizers on replicas": ("optim.exact._bmm", lambda out, *_: out + out.clone().normal_()),
     "codecs": ("codecs.codec.Codec.decode", lambda out, *_: out + 1e-6 * out.clone().normal_()),
     "token packing": (
         "codecs.dispatch_quantization.VectorLayout.unpack",

@@ -21,6 +21,8 @@ from moe_fragment.experts.kernels import run_experts
 from moe_fragment.models.loss.chunked import ChunkedLogits, LogitTransform
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.optim.adamw import MIN_FUSED_CPU, AdamW
+from moe_fragment.optim.muon import MuonAdamW, parameter_group, replace_with_updates
+from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.selftest.recipes import model_config
 from moe_fragment.selftest.results import Result, check_errors
 from moe_fragment.selftest.worker.attention import attention_errors
@@ -121,6 +123,30 @@ def _adamw(device: torch.device) -> Errors:
         yield f"{name} update", relative_error(actual, expected), 1e-4
 
 
+def _replica_steps(device: torch.device) -> Errors:
+    """Replicas on different hardware stay equal only if the optimizers give the CPU's bits."""
+    layout = MatrixLayout((2, 200, 1000), 0)
+    gradients = torch.randn(2, layout.numel)
+
+    def train(place: torch.device, dtype: torch.dtype) -> list[torch.Tensor]:
+        weights = [torch.zeros(layout.numel, device=place) for _ in range(2)]
+        matrices, vectors = weights
+        groups = [parameter_group([matrices], 0.1, muon=True), parameter_group([vectors], 0.1, muon=False)]
+        optimizer = MuonAdamW(groups, lr=0.1)
+        for gradient in gradients:
+            matrices.grad = gradient.to(place, copy=True)
+            vectors.grad = gradient.to(place, copy=True)
+            optimizer.add_momentum(matrices, matrices.grad)
+            replace_with_updates([layout.view(matrices.grad)], dtype, reproducible=True)
+            optimizer.step()
+        return weights
+
+    for precision, (dtype, _) in supported_precisions().items():
+        results = zip(("Muon", "AdamW"), train(device, dtype), train(CPU, dtype), strict=True)
+        for name, actual, expected in results:
+            yield f"{name} in {precision} against the CPU", relative_error(actual, expected), 0.0
+
+
 def _codecs(device: torch.device) -> Errors:
     vector = torch.randn(size := 50_003)
     for name in _CODECS:
@@ -175,6 +201,7 @@ _CHECKS: dict[str, Callable[[torch.device], Errors]] = {
     "Mamba-2": mamba2_errors,
     "chunked loss": _chunked_loss,
     "AdamW": _adamw,
+    "optimizers on replicas": _replica_steps,
     "codecs": _codecs,
     "token packing": _token_packing,
     "outer step": _outer_step,
