@@ -122,7 +122,10 @@ class Loop:
     def train(self, *steps: int) -> None:
         for step in steps:
             self.backward(step)
-            self.state.set_gradients(self.state.gradients())
+            gradients = self.state.gradients()
+            for summed in gradients[self.state.num_zero_flats :]:
+                summed.div_(self.backend.width)
+            self.state.set_gradients(gradients)
             self.state.step()
             self.check_replicas()
 

@@ -513,12 +513,12 @@ def test_invalid_arguments_are_rejected(changes: dict[str, Any], field: str) -> 
         memory(job, site(), candidate, **{"experts_held": 4, "cluster": 0, **changes})
 
 
-def test_a_single_fp32_rank_allocates_the_bucket_that_it_never_fills() -> None:
-    job, candidate = single_cluster(SMALL, zero=1)
+@pytest.mark.parametrize(("zero", "ranks", "buckets"), [(1, 1, 0), (1, 8, 0), (2, 1, 0), (2, 8, 2)])
+def test_only_sharded_gradients_need_a_bucket(zero: int, ranks: int, buckets: int) -> None:
+    job, candidate = single_cluster(SMALL, zero=zero)
 
-    def workspace(accelerator: str, bucket: int) -> float:
+    def workspace(bucket: int) -> float:
         changed = job.model_copy(update={"dtype": "fp32", "reduce_bucket_size": bucket})
-        return memory(changed, site(1, accelerator), candidate, experts_held=8, cluster=0).workspace
+        return memory(changed, site(ranks), candidate, experts_held=8, cluster=0).workspace
 
-    assert workspace("gpu", 3000) - workspace("gpu", 1000) == 4 * 2000
-    assert workspace("cpu", 3000) == workspace("cpu", 1000)
+    assert workspace(3000) - workspace(1000) == buckets * 4 * 2000

@@ -39,8 +39,8 @@ def test_expert_parallelism_divides_the_experts_whole_state() -> None:
     experts = sum(parameter.numel() for parameter in model.parameters() if parameter.dim() == 3)
     trunk = model.num_parameters() - experts
     assert experts
-    assert state_bytes(model, 1, expert_shares=[1] * 8) == 9.5 * trunk + 18 / 8 * experts
-    assert state_bytes(model, 1, expert_shares=[7, *[1] * 7]) == 9.5 * trunk + 18 / 2 * experts
+    assert state_bytes(model, 1, expert_shares=[1] * 8) == 7.5 * trunk + 18 / 8 * experts
+    assert state_bytes(model, 1, expert_shares=[7, *[1] * 7]) == 7.5 * trunk + 18 / 2 * experts
 
 
 def test_offloading_saves_memory_only_on_an_accelerator() -> None:
