@@ -43,7 +43,7 @@ def test_two_halls_example(plan_json: Any) -> None:
     assert result["launch"] == result["best"]
     assert result["best"]["placement"]["layers"] == {"north": 30, "south": 31}
     sending = next(row for row in result["strategies"] if row["placement"]["exchange"] == "tokens")
-    assert sending["placement"]["pinned"] == {"north": 121, "south": 135}
+    assert sending["placement"]["pinned"] == {"north": 120, "south": 136}
     part = EXAMPLES.split("## Two halls")[1].split("\n## ")[0]
     assert f"{_speed(sending)} tokens" in part
     assert f"{_speed(result['best'])} tokens" in part

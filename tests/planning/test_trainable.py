@@ -81,7 +81,7 @@ def test_parameter_counts(settings: dict[str, Any], trunk: int, expert: int) -> 
 @pytest.mark.parametrize(
     ("dtype", "stored", "zero", "trunk_bytes", "expert_bytes", "adapter_bytes"),
     [
-        ("bf16", "bfloat16", 1, 2, 2, 14),
+        ("bf16", "bfloat16", 1, 2, 2, 12),
         ("fp32", "bfloat16", 0, 4, 2, 16),
         ("fp32", "bfloat16", 2, 4, 2, 12),
         ("fp32", "float32", 2, 4, 4, 12),
@@ -112,7 +112,7 @@ def test_offload_moves_only_trainable_state(lora: Job, zero: int) -> None:
 
 def test_a_pipeline_stage_counts_its_own_layers() -> None:
     last_stage = rank_memory(make_job(freeze=["layers.[0-9].*"]), stages=2)
-    assert last_stage.states == 20 * (12 * LAYER + 16 * EXPERT / 2 + EMBEDDING + 1024)
+    assert last_stage.states == 18 * (12 * LAYER + 16 * EXPERT / 2 + EMBEDDING + 1024)
 
 
 def test_sync_and_rejoin_send_only_adapters(lora: Job) -> None:

@@ -48,11 +48,14 @@ def test_local_routing_allows_more_overlap() -> None:
     assert saved_s("local") > 2 * saved_s("tokens")
 
 
-def test_overlapped_gradients_are_not_sharded() -> None:
+@pytest.mark.parametrize(("zero", "copies"), [(1, 1 / 12), (2, 1)])
+def test_overlapped_gradients_are_not_sharded(zero: Any, copies: float) -> None:
+    """Under ZeRO-1 they are unsharded anyway, and each of the 12 ranks copies only its part."""
     late, early = (
-        step(replace(LATE, overlap_grad_reduce=early), 1e9).traffic.memory[0] for early in (False, True)
+        step(replace(LATE, zero=zero, overlap_grad_reduce=early), 1e9).traffic.memory[0]
+        for early in (False, True)
     )
-    assert early.total - late.total == pytest.approx(4 * count_overlappable(JOB.model))
+    assert early.total - late.total == pytest.approx(4 * copies * count_overlappable(JOB.model))
 
 
 @pytest.mark.parametrize("other", [{"zero": 3}, {"strategy": "diloco", "every": 4}])

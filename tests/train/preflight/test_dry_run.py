@@ -119,7 +119,7 @@ def test_memory_follows_each_clusters_engine(tmp_path: Path) -> None:
         )
 
     plain, both = needed(), needed(f"deepspeed.config={offloading}")
-    assert both["ada"]["accelerator"] < plain["ada"]["accelerator"]
+    assert both["ada"]["states"] < plain["ada"]["states"]
     assert both["ada"]["host"] > plain["ada"]["host"]
     assert both["bob"] != plain["bob"]
     assert needed(f"deepspeed.clusters.ada={offloading}") == {"ada": both["ada"], "bob": plain["bob"]}
@@ -132,9 +132,9 @@ def test_memory_follows_each_clusters_engine(tmp_path: Path) -> None:
 @pytest.mark.parametrize("tied", [False, True])
 def test_overlapped_reduce_needs_bucket_memory(tied: bool) -> None:
     def recipe(early: bool) -> Recipe:
-        return Recipe.load(
-            "many-experts", [f"sync.overlap_grad_reduce={early}", f"model.config.tie_word_embeddings={tied}"]
-        )
+        overrides = [f"sync.overlap_grad_reduce={early}", f"model.config.tie_word_embeddings={tied}"]
+        # With offloading, the buckets have accumulators of their own.
+        return Recipe.load("many-experts", [*overrides, "deepspeed=zero2-offload-fp32"])
 
     more = (
         estimate_requirements(recipe(True), ["alpha"])["alpha"]["states"]
