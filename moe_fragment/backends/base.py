@@ -56,6 +56,8 @@ class Backend(ABC):
 
     interleave = 1
     """Number of interleaved chunks into which `run` splits each micro-batch."""
+    needs_gradient_order = False
+    """Whether all ranks must produce the gradients of a layer in the same order, because they are reduced in it."""
     outline: str | None = None
     """Human-readable description of which pipeline stage runs which layers; None without a pipeline."""
     times: StageTimes | None = None

@@ -47,6 +47,8 @@ _TRACEABLE = (
 class FragmentMoeDecoderLayer(GradientCheckpointingLayer):
     """Attention, then experts (a dense MLP outside `config.moe_layers`), each with a residual."""
 
+    allows_blocks = True
+
     def __init__(self, config: FragmentMoeConfig, layer_idx: int) -> None:
         super().__init__()
         self.self_attn = FragmentMoeAttention(config, layer_idx)
@@ -90,7 +92,7 @@ class FragmentMoeDecoderLayer(GradientCheckpointingLayer):
         return hidden_BSD + self.mlp(normed_BSD), None
 
     def _runs_in_blocks(self, attention_mask: Any, rows: int) -> bool:
-        if not (is_compiling_regions() and self.training and torch.is_grad_enabled()):
+        if not (is_compiling_regions() and self.allows_blocks and self.training and torch.is_grad_enabled()):
             return False
         is_causal = isinstance(attention_mask, DocumentMask) and attention_mask.documents.are_rows(rows)
         reroutes = isinstance(self.mlp, FragmentMoeBlock) and self.mlp.gate.reroute is not None
@@ -118,6 +120,13 @@ class FragmentMoeDecoderLayer(GradientCheckpointingLayer):
             block.gate.count(routing.index_TK, token_mask)
         shared = None if block.shared_experts is None else partial(_after_dispatch, block.shared_experts)
         return hidden_BSD + block.mix(normed_BSD, routing, shared), routing.aux_loss
+
+
+def disable_blocks(model: nn.Module) -> None:
+    """Make the layers of `model` produce their gradients in the order of eager mode. A block returns all at once."""
+    for layer in model.modules():
+        if isinstance(layer, FragmentMoeDecoderLayer):
+            layer.allows_blocks = False
 
 
 class _Attention(NamedTuple):

@@ -172,8 +172,11 @@ class RankModel:
         """Compile the model's regions from now on, if that was requested. Return the hooks that this needs."""
         if not self.compiles:
             return []
+        from moe_fragment.models.decoder_layer import disable_blocks
         from moe_fragment.runtime.compilation import Compilation  # Importing the compiler takes seconds.
 
+        if backend.needs_gradient_order:
+            disable_blocks(backend.module)
         return [Compilation(backend.module, self._fabric, self._hooks, config.fabric.load_timeout_s)]
 
     def base_fingerprint(self, info: ModelInfo) -> str:

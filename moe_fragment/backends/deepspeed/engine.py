@@ -60,6 +60,7 @@ class ClusterEngine(Backend):
         super().__init__(engine, model, torch.device(engine.device), accumulation, engine.dp_world_size)
         self.gradients = replace_gradient_handling(engine)
         """The gradients of the parameters that DeepSpeed manages; None if DeepSpeed accumulates them itself."""
+        self.needs_gradient_order = self.gradients is None and self.width > 1
         self.accumulators = Accumulators()
         for holder in (self.gradients, local_experts):
             if holder is not None:

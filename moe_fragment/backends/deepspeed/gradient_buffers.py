@@ -10,8 +10,9 @@ which takes half the traffic of an all-reduce.
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Any
@@ -160,7 +161,8 @@ class UnshardedGradients(GradientBuffers):
 class ShardedGradients(GradientBuffers):
     """ZeRO-2: gradients are reduced in buckets during each backward pass, and a rank accumulates only its shard.
 
-    As in DeepSpeed, the backward pass must produce the gradients in the same order on all ranks.
+    All ranks must fill the same buckets. The order of a layer's gradients depends on whether a rank runs a compiled
+    block, so a bucket ends only between layers, or beside a stack of experts.
     """
 
     def __init__(self, engine: Any) -> None:
@@ -172,8 +174,14 @@ class ShardedGradients(GradientBuffers):
         self._bucket_size = 0
         self._in_flight: list[tuple[Any, torch.Tensor, list[Piece]]] = []
         """Each reduction that has started: its handle, its values, and the pieces in them if this rank owns them."""
+        self._unit = ""
+        """The result of `_unit_of` for the latest gradient."""
+        self._unit_sizes: Counter[str] = Counter()
+        names = {parameter: name for name, parameter in engine.module.named_parameters()}
         for parameter, pieces in self._pieces.items():
-            hook = parameter.register_post_accumulate_grad_hook(partial(self._collect, pieces))
+            unit = _unit_of(names[parameter])
+            self._unit_sizes[unit] += parameter.numel()
+            hook = parameter.register_post_accumulate_grad_hook(partial(self._collect, unit, pieces))
             self._zero._grad_acc_hooks.append(hook)  # DeepSpeed removes these when it is destroyed.
 
     def finish_backward(self, *, last: bool) -> None:
@@ -187,14 +195,15 @@ class ShardedGradients(GradientBuffers):
         for shard in self.shards:
             shard.zero_()
 
-    def _collect(self, pieces: list[Piece], parameter: torch.Tensor) -> None:
+    def _collect(self, unit: str, pieces: list[Piece], parameter: torch.Tensor) -> None:
         if parameter.grad is None:
             return
         gradient = parameter.grad.reshape(-1)
         parameter.grad = None
         size = gradient.numel()
-        if self._bucket_size + size > self._zero.reduce_bucket_size:
+        if unit != self._unit and self._bucket_size + self._unit_sizes[unit] > self._zero.reduce_bucket_size:
             self._reduce_bucket()
+        self._unit = unit
         self._bucket_size += size
         for piece in pieces:
             values = gradient if piece.size == size else gradient.narrow(0, piece.offset, piece.size)
@@ -218,3 +227,9 @@ class ShardedGradients(GradientBuffers):
             if pieces:
                 totals = [self.shards[piece.flat].narrow(0, piece.position, piece.size) for piece in pieces]
                 torch._foreach_add_(totals, values.split([piece.size for piece in pieces]))
+
+
+def _unit_of(name: str) -> str:
+    """Return the name of the decoder layer that a trunk parameter belongs to, and otherwise its own name."""
+    layer = re.match(r".*?\.\d+\.", name)
+    return name if layer is None or ".experts." in name else layer[0]

@@ -40,6 +40,8 @@ LAYOUTS = {
     "zero3": {"zero": "zero3-fp32"},
     "zero3-half-recomputed": {"zero": "zero3-fp32", "sections": {"model": {"activation_checkpointing": 0.5}}},
     "zero3-offload": {"zero": "zero3-offload-fp32"},
+    "zero2": {"zero": "zero2-fp32"},
+    "zero2-offload": {"zero": "zero2-offload-fp32", "sizes": (2, 2)},
     "expert-parallel": {"sections": {"experts": {"expert_parallel": True}}},
     "pipeline": {"zero": "pipeline2-zero1-fp32", "sizes": (2, 2)},
     "tensor-parallel": {"zero": "tensor2-zero2-fp32", "sizes": (2, 2)},
@@ -104,8 +106,8 @@ def assert_identical_trunks(home, recipe):
 def test_layout(fleets, tmp_path, name):
     config = {"num_hidden_layers": 4, "decoder_sparse_step": 2}
     recipe = recipe_for(tmp_path, config=config, **TRAIN, **LAYOUTS[name])
-    has_hooks = name.startswith(("zero3", "tensor"))
-    assert_matches_eager(fleets, tmp_path, recipe, MODULES if has_hooks else BLOCKS | {"dense layer"})
+    calls_modules = name.startswith(("zero3", "tensor", "zero2-offload"))
+    assert_matches_eager(fleets, tmp_path, recipe, MODULES if calls_modules else BLOCKS | {"dense layer"})
 
 
 def test_cross_cluster_pipeline(fleets, tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 from unittest import mock
@@ -10,6 +11,7 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from tests.compiling import compiling
 from tests.fleet.exact import with_deepspeed_gradients
 from tests.fleet.training import EXPECTED_TOKENS, Scenario, canonical, start
 
@@ -80,6 +82,28 @@ def test_gradients_match_deepspeed(fleets, name):
         assert len(theirs) > 30
         for key, gradient in theirs.items():
             assert (ours[key] - gradient).norm() <= tolerance * gradient.norm(), key
+
+
+def gradients_with_blocks_on_the_first_rank(rank, scenario, compiles):
+    stepper = start(rank, scenario)
+    assert not stepper.engine.needs_gradient_order
+    with compiling() if compiles and rank.fabric.local_rank == 0 else nullcontext() as compiler:
+        gradients = run_passes(rank, scenario, stepper)
+    stepper.engine.destroy()
+    assert compiler is None or "attention and router" in compiler.report.graphs
+    return gradients
+
+
+@pytest.mark.timeout(600)
+def test_ranks_may_produce_the_gradients_of_a_layer_in_different_orders(fleets):
+    """A compiled block returns all its gradients at once, and a rank whose batch it does not fit runs eagerly."""
+    scenario = Configured(model="fragment", sizes=(2, 1), zero="zero2-fp32", zero_options=SMALL_BUCKETS)
+    expected, actual = (
+        fleets(2, 1).run(gradients_with_blocks_on_the_first_rank, scenario, compiles, timeout_s=300)[0][0]
+        for compiles in (False, True)
+    )
+    for key, gradient in expected.items():
+        assert (actual[key] - gradient).norm() <= 1e-5 * gradient.norm(), key
 
 
 class Writes(TorchDispatchMode):
