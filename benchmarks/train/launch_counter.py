@@ -74,7 +74,7 @@ class LaunchCounter(TorchDispatchMode):
     """Appends the launches of the thread that has entered it to `launches`.
 
     Args:
-        skips_matmuls: whether eager matmuls in bf16 return zeros, which saves time on a CPU.
+        skips_matmuls: whether matmuls in bf16 return zeros, which saves time on a CPU.
     """
 
     def __init__(self, *, skips_matmuls: bool = False) -> None:
@@ -93,9 +93,10 @@ class LaunchCounter(TorchDispatchMode):
         if func.namespace not in _TORCH_NAMESPACES:
             with self._looking_inside():
                 return func.redispatch(torch._C.DispatchKeySet(torch._C.DispatchKey.CPU), *args, **kwargs)
-        if getattr(self._thread, "is_in_graph", False):
-            return func(*args, **kwargs)
-        if _is_composite(func):  # Below autograd, as in a custom operator, it arrives whole.
+        is_in_graph = getattr(self._thread, "is_in_graph", False)
+        if (
+            _is_composite(func) and not is_in_graph
+        ):  # Below autograd, as in a custom operator, it arrives whole.
             with self._looking_inside():
                 return func._op_dk(torch._C.DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
         name = func.overloadpacket.__name__
@@ -104,7 +105,7 @@ class LaunchCounter(TorchDispatchMode):
             result = torch.zeros_like(like, device="cpu")
         else:
             result = func(*args, **kwargs)
-        if func.namespace == "aten" and not func.is_view and name not in _NO_KERNEL:
+        if func.namespace == "aten" and not (is_in_graph or func.is_view or name in _NO_KERNEL):
             inputs = _sizes([args, {key: value for key, value in kwargs.items() if key != "out"}])
             outputs = _sizes(_mutated_arguments(func, args) if result is None else result)
             if moved_bytes := _moved_bytes(name, inputs, outputs):

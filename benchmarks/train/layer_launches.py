@@ -44,8 +44,6 @@ LEGEND = """\
 
 def build_model(rank: fleet.Rank, recipe: Recipe, experts: int) -> Any:
     """Return the recipe's model with a single MoE layer, whose experts are divided among the clusters."""
-    from transformers.initialization import no_init_weights
-
     from moe_fragment.models.configuration import FragmentMoeConfig
     from moe_fragment.models.fragment import fragment
     from moe_fragment.models.modeling import FragmentMoeForCausalLM
@@ -54,12 +52,10 @@ def build_model(rank: fleet.Rank, recipe: Recipe, experts: int) -> Any:
 
     assert rank.fabric is not None
     reduced = {"num_hidden_layers": 1, "decoder_sparse_step": 1, "num_experts": experts, "vocab_size": 8}
-    with no_init_weights():  # The counter skips the matmuls, so only the router's weight is read.
-        model = FragmentMoeForCausalLM._from_config(
-            FragmentMoeConfig(**recipe.model.config | reduced), dtype=torch.bfloat16
-        )
     torch.manual_seed(0)
-    torch.nn.init.normal_(model.model.layers[0].mlp.gate.weight, std=model.config.initializer_range)
+    model = FragmentMoeForCausalLM._from_config(
+        FragmentMoeConfig(**recipe.model.config | reduced), dtype=torch.bfloat16
+    )
     placement = place_experts(rank.topology, num_experts=experts, layers=[0], policy="even")
     rows = DISPATCH_FORMATS[recipe.experts.dispatch_quantization]
     return fragment(model, placement, rank.fabric, rows=rows).train()
