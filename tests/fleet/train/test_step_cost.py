@@ -32,6 +32,7 @@ def test_a_ranks_error_is_reported_while_another_rank_still_waits():
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_the_command_finds_the_bytes_of_pefts_accumulation_and_optimizer():
     command = [sys.executable, "-m", "benchmarks.train.step_cost", "--row", "qwen-1x1-eager", "--json"]
     command += ["--turns", "1"]
