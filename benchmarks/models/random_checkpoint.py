@@ -53,8 +53,10 @@ def save_config(fields: Mapping[str, Any], tokenizer: Any, directory: Path) -> A
     return config
 
 
-def save_random_checkpoint(fields: Mapping[str, Any], tokenizer: Any, directory: Path) -> None:
-    """Write a model in bf16. Its weights repeat a pool of random numbers, because drawing billions takes minutes."""
+def save_random_checkpoint(
+    fields: Mapping[str, Any], tokenizer: Any, directory: Path, dtype: str = "bfloat16"
+) -> None:
+    """Write a model. Its weights repeat a pool of random numbers, because drawing billions takes minutes."""
     import torch
     from transformers import AutoModelForCausalLM
     from transformers.utils import logging
@@ -62,7 +64,7 @@ def save_random_checkpoint(fields: Mapping[str, Any], tokenizer: Any, directory:
     unfinished = directory.with_name(f"{directory.name}.unfinished")
     config = save_config(fields, tokenizer, unfinished)
     with torch.device("meta"):
-        model = AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
+        model = AutoModelForCausalLM.from_config(config, dtype=getattr(torch, dtype))
     model.to_empty(device="cpu").requires_grad_(False)
     normal = torch.randn(_POOL_ELEMENTS, generator=torch.Generator().manual_seed(0))
     offset = 0

@@ -135,5 +135,6 @@ class Recipes:
         directory = self.inputs / name
         if not directory.exists():
             fields = fields | {"vocab_size": workloads.BYTE_VOCABULARY}
-            save_random_checkpoint(fields, byte_tokenizer(), directory)
+            # In fp32, a CPU would convert bf16 experts in a loop, which a GPU does not need.
+            save_random_checkpoint(fields, byte_tokenizer(), directory, "float32")
         return directory

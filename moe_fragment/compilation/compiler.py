@@ -22,6 +22,7 @@ import torch
 import torch._dynamo
 import torch._functorch.config
 from torch import Tensor, nn
+from torch._dynamo.eval_frame import _debug_get_cache_entry_list
 from torch.overrides import _get_current_function_mode_stack
 from torch.utils._device import DeviceContext
 from torch.utils._pytree import tree_leaves
@@ -88,7 +89,7 @@ class Compiler:
         self._busy = busy
         self._backend = backend
         self._thread = threading.current_thread()
-        self._graphs: dict[Region[Any], list[Callable[..., Any]]] = defaultdict(list)
+        self._graphs: dict[Region[Any], list[_Graph]] = defaultdict(list)
         self._refused: set[Region[Any]] = set()
         self._postponed: dict[Region[Any], tuple[tuple[Any, ...], bool]] = {}
         """The arguments and the grad mode of calls from background threads."""
@@ -123,7 +124,7 @@ class Compiler:
 
     def _run_graphs(self, region: Region[Any], args: tuple[Any, ...], recompute: bool) -> Any:
         for graph in self._graphs[region]:
-            result = graph(region.function, recompute, *args)
+            result = graph.run(region.function, recompute, args)
             if result is not NOT_COMPILED:
                 return result
         return NOT_COMPILED
@@ -155,10 +156,11 @@ class Compiler:
             with self._busy(), _isolated(args):
                 eager = partial(call, region.function, False)
                 check_agreement(eager, compile_and_run, args, is_exact=region.is_exact)
+            graph = _Graph(entry.__code__)
         except Exception as error:  # The type depends on the stage of the compiler that has failed.
             self._refuse(region, error)
         else:
-            self._graphs[region].append(torch._dynamo.run(entry))
+            self._graphs[region].append(graph)
             self.report.graphs[region.name] = self.report.graphs.get(region.name, 0) + 1
         finally:
             self._is_checking = False
@@ -179,10 +181,30 @@ class Compiler:
 
 
 def _entry(function: Callable[..., Any], recompute: bool, *args: Any) -> Any:
-    """The frame that `torch.compile` replaces. Python runs it only if the guards of its graph reject the call."""
+    """The frame that `torch.compile` replaces."""
     if not torch.compiler.is_dynamo_compiling():
-        return NOT_COMPILED
+        raise RuntimeError("torch.compile is disabled")
     return call(function, recompute, *args)
+
+
+class _Graph:
+    """Checks the guards of a compiled `_entry` and calls it. torch's own wrapper takes longer than a small graph."""
+
+    def __init__(self, code: types.CodeType) -> None:
+        (compiled,) = _debug_get_cache_entry_list(code)
+        self._original = code
+        self._function = types.FunctionType(compiled.code, globals())
+
+    def run(self, function: Callable[..., Any], recompute: bool, args: tuple[Any, ...]) -> Any:
+        """Return the graph's result, or `NOT_COMPILED` if it does not fit the call."""
+        # torch deletes or empties the entry when it is reset, or when an object that a guard names is freed.
+        for compiled in _debug_get_cache_entry_list(self._original):
+            is_valid = compiled.code is self._function.__code__
+            if is_valid and compiled.guard_manager.check(
+                {"function": function, "recompute": recompute, "args": args}
+            ):
+                return self._function(function, recompute, *args)
+        return NOT_COMPILED
 
 
 def _dynamic_dims(region: Region[Any], args: Sequence[Any]) -> Iterator[tuple[Tensor, int]]:

@@ -25,6 +25,8 @@ PieceMatmul = Callable[[Tensor, Tensor, Tensor, Tensor, int], None]
 `weight_EIO` holds the matrices of consecutive experts from `first` on, and `ends_E` covers all experts. The function
 reads and writes only the rows of those experts, and does not wait for the device.
 """
+_SMALLEST_LOOPED_MATRIX = 2**15
+"""For fewer elements, a further pass over a gradient takes a CPU less time than an iteration in Python."""
 
 
 def grouped_mm(x_PI: Tensor, weight_EIO: Tensor, ends_E: Tensor) -> Tensor:
@@ -38,9 +40,7 @@ def grouped_mm(x_PI: Tensor, weight_EIO: Tensor, ends_E: Tensor) -> Tensor:
 
 def weight_gradient(left_PL: Tensor, right_PR: Tensor, ends_E: Tensor, total_ELR: Tensor | None) -> Tensor:
     """Return `left.T @ right` over each expert's rows, [E, L, R]. If `total_ELR` is given, add to it in place."""
-    # On a CPU, torch's kernel also loops over the experts, but cannot add to its result.
-    adds_on_cpu = total_ELR is not None and total_ELR.is_cpu and total_ELR.dtype == left_PL.dtype
-    if _has_kernel(left_PL) and not adds_on_cpu:
+    if _has_kernel(left_PL) and not _prefers_loop(left_PL, total_ELR):
         gradient_ELR = torch._grouped_mm(left_PL.T, right_PR, offs=ends_E)
         return gradient_ELR if total_ELR is None else total_ELR.add_(gradient_ELR)
     if total_ELR is None:
@@ -53,6 +53,13 @@ def weight_gradient(left_PL: Tensor, right_PR: Tensor, ends_E: Tensor, total_ELR
         else:
             total_ELR[expert].add_(left_PL[start:end].T @ right_PR[start:end])
     return total_ELR
+
+
+def _prefers_loop(operand: Tensor, total_ELR: Tensor | None) -> bool:
+    """On a CPU, torch's kernel also loops over the experts, but cannot add to its result."""
+    if total_ELR is None or not total_ELR.is_cpu or total_ELR.dtype != operand.dtype:
+        return False
+    return total_ELR.shape[1:].numel() >= _SMALLEST_LOOPED_MATRIX
 
 
 def _has_kernel(operand: Tensor) -> bool:

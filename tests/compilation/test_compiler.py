@@ -71,6 +71,24 @@ def test_nothing_is_compiled_after_the_warm_up():
     assert compiler.missed_calls == 1
 
 
+@pytest.mark.parametrize("change", ["dtype", "grad mode", "autocast", "reset"])
+def test_a_graph_is_not_used_after_a_change_that_it_depends_on(change):
+    args = inputs(5)
+    with compiling() as compiler:
+        scaled_sine(*args)
+        compiler.is_warming_up = False
+        if change == "dtype":
+            args = [tensor.double() for tensor in args]
+        if change == "reset":
+            torch._dynamo.reset()
+        with (
+            torch.set_grad_enabled(change != "grad mode"),
+            torch.autocast("cpu", enabled=change == "autocast"),
+        ):
+            assert torch.equal(scaled_sine(*args), scaled_sine.function(*args))
+    assert (compiler.report.compiled_calls, compiler.report.eager_calls.total()) == (1, 1)
+
+
 @region("outer", x_TD=[0])
 def outer(x_TD, weight_D):
     return scaled_sine(x_TD, weight_D) + 1

@@ -124,7 +124,9 @@ def test_each_pass_is_one_graph_for_any_number_of_tokens(family, trained):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("trained", ["all", "rank 8 and biases"])
-def test_weight_gradients_are_added_to_main_grad(trained, dtype):
+@pytest.mark.parametrize("smallest_looped", [0, 2**15])
+def test_weight_gradients_are_added_to_main_grad(trained, dtype, smallest_looped, monkeypatch):
+    monkeypatch.setattr("moe_fragment.experts.grouped_matmul._SMALLEST_LOOPED_MATRIX", smallest_looped)
     module, (hidden_TD, slots_TK, weights_TK) = build_case("gpt_oss", trained)
     stacks = [stack for stack in module.to(dtype).parameters() if stack.requires_grad]
 
