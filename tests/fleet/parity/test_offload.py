@@ -6,13 +6,14 @@ import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 from moe_fragment.fabric import FAILED, OK, SKIPPED
 from tests.fleet.faults import Drop, Poison
-from tests.fleet.harness import Fleets
+from tests.fleet.harness import Fleets, Rank
 from tests.fleet.parity.test_parity import assert_matches_single_process
 from tests.fleet.recovery.test_faults import assert_faults_have_no_effect, run_and_compare_ranks
 from tests.fleet.training import Scenario
@@ -92,6 +93,12 @@ def test_discarded_steps_leave_no_trace(fleets: Fleets, tmp_path: Path, name: st
     assert clean.states[0] != clean.states[1]
 
 
+def train_without_main_grad(rank: Rank, recipe: dict[str, Any]) -> Any:
+    """Round the experts' weight gradients to the model's precision, as an offloading engine does."""
+    with mock.patch("moe_fragment.backends.deepspeed.accumulators.Accumulators.expose"):
+        return train(rank, recipe)
+
+
 @pytest.mark.parametrize(
     "name", ["zero2", "zero3", *map(slow, ["zero0", "zero1", "zero2-bf16", "zero2-mixed"])]
 )
@@ -109,7 +116,7 @@ def test_resumed_diloco_run_matches_one_without_offload(fleets: Fleets, tmp_path
         )
         for run, each in (("plain", on_device), ("offloaded", config))
     )
-    fleets(2, 1).run(train, plain)
+    fleets(2, 1).run(train_without_main_grad, plain)
     fleets(2, 1).run(train_to, offloaded, 2)
     assert fleets(2, 1).run(train, offloaded) == [[2, 2], [2]]
     expected, actual = (state_of(tmp_path, recipe, 4) for recipe in (plain, offloaded))
