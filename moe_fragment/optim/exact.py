@@ -53,7 +53,7 @@ def square_sum(values: torch.Tensor, dims: Sequence[int], fraction_bits: int) ->
     2^63 times that. The result is fp32, and keeps `dims` with size 1.
     """
     scaled = values * 2.0**fraction_bits
-    total = scaled.mul_(scaled).long().sum(dims, keepdim=True)
+    total = scaled.mul_(scaled).long().sum(tuple(dims), keepdim=True)
     for_truncation = values.numel() // total.numel()
     return (total + for_truncation).float() * 4.0**-fraction_bits
 
