@@ -30,12 +30,18 @@ from benchmarks.train import sides, workloads
 from benchmarks.train.step_cost_rows import BYTES, PEERS, ROWS, TIME, Recipes, Row, Scale
 from benchmarks.workers import Workers
 from moe_fragment import Recipe
+from moe_fragment.planning.cost_model.host import micro_batch_host_s
+from moe_fragment.planning.fleet import Site
+from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 
 _TIMEOUT_S = 3600.0
+PEER_S = {"60b": 0.0, "qwen": 0.0}
+"""Each workload's peer's seconds per micro-batch, on the core on which the planner's host times were fitted."""
 TIME_COLUMNS = {
     "row": "{row}",
     "s per micro-batch": "{micro_batch_s:.3f}",
     "against the peer": "{against_peer:.2f}",
+    "planner": "{predicted_against_peer:.2f}",
     "s per step": "{step_s:.3f}",
     "other threads": "{other_threads_micro_batch_s:.3f} / {other_threads_step_s:.3f}",
 }
@@ -49,6 +55,7 @@ LEGEND = """\
   row                    the workload, clusters x ranks, and the options
   s per micro-batch      the CPU time of a rank's training thread
   against the peer       that time, divided by the peer's in the same turns
+  planner                the same ratio, as the planner predicts it
   s per step             the CPU time that a step takes in addition to its micro-batches
   other threads          the CPU seconds of the rank's other threads, per micro-batch / per step
   bytes per micro-batch  read and written outside matmuls and attention, per trained parameter on the rank
@@ -163,10 +170,10 @@ def time_turn(runs: Sequence[Workers]) -> list[StepTime]:
 
 
 def summarize_times(turns: Sequence[Sequence[StepTime]]) -> dict[str, float]:
-    """Return the costs that follow from the median time of each run."""
+    """Return the costs that follow from the shortest time of each run, because other load only adds time."""
     runs = list(zip(*turns, strict=True))
-    training = [statistics.median(step.training_thread_s for step in run) for run in runs]
-    others = [statistics.median(step.other_threads_s for step in run) for run in runs]
+    training = [min(step.training_thread_s for step in run) for run in runs]
+    others = [min(step.other_threads_s for step in run) for run in runs]
     training_cost = separate(training, TIME.micro_batches)
     other_cost = separate(others, TIME.micro_batches)
     return {
@@ -175,6 +182,14 @@ def summarize_times(turns: Sequence[Sequence[StepTime]]) -> dict[str, float]:
         "other_threads_micro_batch_s": other_cost.micro_batch,
         "other_threads_step_s": other_cost.step,
     }
+
+
+def predict_host_s(recipe: Recipe) -> float:
+    """Return the planner's host time per micro-batch, on the core on which it was fitted."""
+    job = job_from_recipe(recipe)
+    ranks = recipe.fleet().sizes[0]
+    site = Site(name="", ranks=ranks, accelerator="cpu", flops=1.0, flops_source="", host_slowdown=1.0)
+    return micro_batch_host_s(job, site, candidate_of(recipe, job))
 
 
 def measure_times(peer: Row, rows: Sequence[Row], recipes: Recipes, turns: int) -> Iterator[dict[str, Any]]:
@@ -190,8 +205,11 @@ def measure_times(peer: Row, rows: Sequence[Row], recipes: Recipes, turns: int) 
                 warnings = runs[0].run(read_warnings)[0]
             times = summarize_times(row_turns)
             ratio = times["micro_batch_s"] / summarize_times(peer_turns[-turns:])["micro_batch_s"]
-            yield describe(row, recipes, TIME) | times | {"against_peer": ratio, "warnings": warnings}
-    yield describe(peer, recipes, TIME) | summarize_times(peer_turns) | {"against_peer": 1.0, "warnings": []}
+            predicted = predict_host_s(recipes.build(row, TIME, 1)) / PEER_S[row.workload]
+            comparison = {"against_peer": ratio, "predicted_against_peer": predicted}
+            yield describe(row, recipes, TIME) | times | comparison | {"warnings": warnings}
+    comparison = {"against_peer": 1.0, "predicted_against_peer": 1.0}
+    yield describe(peer, recipes, TIME) | summarize_times(peer_turns) | comparison | {"warnings": []}
 
 
 def measure_bytes(row: Row, recipes: Recipes) -> dict[str, Any]:
@@ -295,7 +313,7 @@ def main() -> None:
         help=f"repeatable; the peer always runs too. Default: all of {', '.join(names)}",
     )
     parser.add_argument("--only", choices=(TIME.name, BYTES.name), help="measure only this")
-    parser.add_argument("--turns", type=int, default=5, help="timed steps of each length")
+    parser.add_argument("--turns", type=int, default=9, help="timed steps of each length")
     parser.add_argument("--sources", type=int, default=5, metavar="N", help="list the N largest sources")
     parser.add_argument("--inputs", type=Path, help="keep `init`'s recipes in this directory, and reuse them")
     options = parser.parse_args()

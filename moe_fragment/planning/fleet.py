@@ -31,7 +31,7 @@ class Site:
     fp8_flops: float | None = None
     """Sustained matmul FLOP/s in FP8. None if unsupported or unknown."""
     fp64_flops: float = math.inf
-    """Sustained matmul FLOP/s in fp64. Infinite if fp64 is not much slower than the job's dtype, as on a CPU."""
+    """Sustained matmul FLOP/s in fp64. Infinite if unknown. No prediction depends on it."""
     vector_bytes_per_s: float = math.inf
     """Throughput of memory-bound (non-matmul) operations. Infinite if `flops` already accounts for them."""
     memory_bytes: float = math.inf
@@ -71,6 +71,8 @@ class Site:
     """Whether experts save only their up projection for backward. The tuned frameworks save every activation."""
     slowdown: float = 1.0
     """Factor on the estimated forward and backward times. It does not apply to a measured step time."""
+    host_slowdown: float = 0.0
+    """Factor on the times in `cost_model.host`. 0 where the compute rate includes them, as on a CPU."""
     step_s_per_token: float | None = None
     """Measured compute time per token on one rank. Overrides `flops` if set."""
     step_recomputed: Level | None = None

@@ -59,6 +59,12 @@ class Job(Section):
     """The level of activation checkpointing for candidates that leave `recompute` unset."""
     eager_attention: bool = False
     """Whether attention stores its score matrices instead of using a fused kernel. A traced shape may imply it."""
+    compile: bool = False
+    """Whether the run is compiled (`model.compile`)."""
+    is_native: bool = False
+    """Whether the model is a FragmentMoe, whose layers are compiled in blocks."""
+    has_adapters: bool = False
+    """Whether the model has LoRA adapters. This only affects the host's time."""
     rows: RowLevel = "exact"
     """Quantization of tokens that are sent to other clusters (`experts.dispatch_quantization`)."""
     link_bytes: Positive | None = None

@@ -15,6 +15,7 @@ from typing import Literal, get_args
 
 from moe_fragment.planning.catalogue import Accelerator, accelerators, find_accelerator, links
 from moe_fragment.planning.catalogue.links import RegionLink, find_path
+from moe_fragment.planning.cost_model.host import GPU_HOST_SLOWDOWN
 from moe_fragment.planning.cost_model.network import lossy_rate, stream_rate
 from moe_fragment.planning.cost_model.network_efficiency import SITE_SHARES, across_rate, node_rate, site_rate
 from moe_fragment.planning.cost_model.stack import SLOWDOWN
@@ -34,9 +35,6 @@ MATMUL_SHARE = 0.49
 
 SHEET_SHARE = 0.8
 """Default ratio of the best matmul rate to the data sheet's: 794.5 of 989 TFLOP/s on an H100."""
-
-SLOW_FP64_TFLOPS = 1.0
-"""Assumed data sheet rate of a GPU without fast fp64 units. An A10 has 0.5, an RTX 4090 1.3, and an L40S 1.4."""
 
 LIMITED_BELOW = 0.95
 """A link below this fraction of its nominal bandwidth is reported as limited by latency or packet loss."""
@@ -183,7 +181,7 @@ def _site(
         flops=flops,
         flops_source=source,
         fp8_flops=gain and gain * flops,
-        fp64_flops=math.inf if name == "cpu" else _fp64_flops(row),
+        fp64_flops=_fp64_flops(row),
         vector_bytes_per_s=vector,
         memory_bytes=memory,
         memory_bytes_per_s=row.memory_bandwidth if row and row.memory_bandwidth else math.inf,
@@ -192,6 +190,7 @@ def _site(
         is_launched=row is None or row.is_launched,
         host_speed=HOST_SPEED if tuned and name != "cpu" else 1.0,
         slowdown=slowdown,
+        host_slowdown=0.0 if tuned or uses_mfu or name == "cpu" else GPU_HOST_SLOWDOWN,
         chunks_logits=not tuned,
         fuses_experts=not tuned,
         blocks_on_checkpoints=not tuned,
@@ -209,8 +208,9 @@ def _site(
 
 
 def _fp64_flops(row: Accelerator | None) -> float:
-    tflops = row.fp64_tflops if row is not None and row.fp64_tflops else SLOW_FP64_TFLOPS
-    return PRODUCT_SHARE * SHEET_SHARE * tflops * 1e12
+    if row is None or row.fp64_tflops is None:
+        return math.inf
+    return PRODUCT_SHARE * SHEET_SHARE * row.fp64_tflops * 1e12
 
 
 def _usable_measurement(cluster: Cluster, dtype: MeasuredDtype, notes: list[str]) -> MeasuredCompute | None:

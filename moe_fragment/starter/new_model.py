@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ from moe_fragment.planning.search.loss_penalty import SMALLEST
 from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.starter import optimizer_choice, pretraining
+from moe_fragment.starter import pretraining
 from moe_fragment.starter.budget import Budget
 from moe_fragment.starter.model_design import ModelDesigner
 from moe_fragment.starter.plan import default_fields, plan
@@ -44,6 +43,7 @@ _DESIGNED_FIELDS = (
     "moe_latent_size",
 )
 _OTHER_PATTERNS = ("model.config.first_k_dense", "model.config.mlp_only_layers")
+_MUON_REASON = "needs fewer steps than AdamW, at the same learning rate (arXiv:2502.16982)"
 _REASONS = {
     "hidden_size": "width and depth follow from the size",
     "num_hidden_layers": "decoder layers",
@@ -75,7 +75,7 @@ def propose_new_model(request: Request, tokenizer_directory: Path, report: Calla
         ConfigError: an input is invalid, or the model does not fit the hardware.
     """
     fields = default_fields(request)
-    fields["train"]["optimizer"] = optimizer_choice.DEFAULT_OPTIMIZER
+    fields["train"]["optimizer"] = "muon"
     recipe = request.build(fields)
     _check_request(recipe, request)
     sample = read_sample(recipe)
@@ -85,7 +85,7 @@ def propose_new_model(request: Request, tokenizer_directory: Path, report: Calla
             "--data: holds examples such as conversations, but a new model needs plain text; name the column with "
             "data.domains.train.text_column=NAME, or fine-tune a published model with --model"
         )
-    reasons = dict(optimizer_choice.REASONS)
+    reasons = {"train.optimizer=muon": _MUON_REASON}
     notes: list[str] = []
     chosen = None
     tokens = None
@@ -111,8 +111,9 @@ def propose_new_model(request: Request, tokenizer_directory: Path, report: Calla
         fields["data"]["tokenizer"] = str(tokenizer_directory.resolve())
         reasons["data.tokenizer"] = f"{len(tokenizer):,} tokens, trained on the text; a resume needs it too"
     report("planning")
-    plan_recipe = partial(plan, request=request, tokens=tokens, survives_cluster_loss=survives_cluster_loss)
-    proposal = optimizer_choice.plan_with_best_optimizer(request.build(fields), request, plan_recipe)
+    proposal = plan(
+        request.build(fields), request, tokens=tokens, survives_cluster_loss=survives_cluster_loss
+    )
     if request.budget is not None:
         proposal = _within_budget(proposal, request, request.budget)
         reasons["train.steps"] = f"what the budget affords, up to {scaling.MAX_EPOCHS} passes over the text"

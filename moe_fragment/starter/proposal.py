@@ -45,7 +45,7 @@ _START_TIMEOUT_S = 300.0
 _COMPILATION_S = 120.0
 """A cold compilation of 12 to 20 graphs takes one to two minutes on an idle core."""
 _COMPILATION_GAIN = 0.05
-"""The share of the compute time that compilation is assumed to save on GPUs, where it is unmeasured."""
+"""The share of the compute time that fused kernels are assumed to save on GPUs, besides the host's time."""
 _START_FIELDS = ("fabric.min_clusters_to_start", "fabric.start_timeout")
 
 
@@ -76,7 +76,16 @@ class Proposal:
 
 def job_for(recipe: Recipe, sample: LengthSample, shape: ModelShape | None = None) -> Job:
     """Return a recipe's workload. Memory must suffice for any example that the sequence length admits."""
-    return sampled_job(recipe, sample, shape).model_copy(update={"max_length": None})
+    return sampled_job(recipe, sample, shape).model_copy(
+        update={"max_length": None, "compile": may_compile(recipe)}
+    )
+
+
+def may_compile(recipe: Recipe) -> bool:
+    """Return whether a recipe is planned as compiled: on request, or by default if all clusters have GPUs."""
+    if "compile" in recipe.model.model_fields_set:
+        return recipe.model.compile
+    return all(cluster.accelerator != "cpu" for cluster in recipe.fleet().clusters)
 
 
 def fleet_for(recipe: Recipe, job: Job) -> tuple[Fleet, list[str]]:
@@ -106,8 +115,14 @@ def complete(
             "balances checkpoint traffic against the work that a failure loses"
         )
     recipe = request.update(recipe, "train", **train)
-    if not unknown_speeds and _repays_compilation(recipe, row):
-        recipe = request.update(recipe, "model", compile=True)
+    if job.compile and not recipe.model.compile:
+        eager_job = job.model_copy(update={"compile": False})
+        eager = predict_recipe(recipe, eager_job, fleet)
+        if not unknown_speeds and _repays_compilation(recipe, row, eager):
+            recipe = request.update(recipe, "model", compile=True)
+        else:
+            job = eager_job
+            row = eager
     if steps := count_steps(recipe, row):
         recipe = with_evaluation(recipe, request, row, sample, steps)
     else:
@@ -175,12 +190,11 @@ def count_steps(recipe: Recipe, row: PlanRow) -> int | None:
     return math.ceil(row.job.tokens / row.tokens_per_step)
 
 
-def _repays_compilation(recipe: Recipe, row: PlanRow) -> bool:
-    """Return whether all clusters have GPUs, and compute for so long that compiling saves more time than it takes."""
-    if any(cluster.accelerator == "cpu" for cluster in recipe.fleet().clusters):
-        return False
-    compute_s = (count_steps(recipe, row) or 0) * row.prediction.step_s * row.prediction.compute_utilisation
-    return _COMPILATION_GAIN * compute_s > _COMPILATION_S
+def _repays_compilation(recipe: Recipe, compiled: PlanRow, eager: PlanRow) -> bool:
+    """Return whether a run is so long that compiling saves more time than it takes."""
+    compute_s = compiled.prediction.step_s * compiled.prediction.compute_utilisation
+    saved_s = _COMPILATION_GAIN * compute_s + eager.prediction.step_s - compiled.prediction.step_s
+    return (count_steps(recipe, compiled) or 0) * saved_s > _COMPILATION_S
 
 
 def _saves_rarely(row: PlanRow) -> bool:

@@ -46,7 +46,7 @@ _REASONS = {
     f"{_CHECKPOINTING}=True": "saves memory for one more forward pass",
     f"{_CHECKPOINTING}=selective": "saves memory by recomputing only norms and activations",
     _CHECKPOINTING: "the share of the layers that is recomputed to save memory",
-    "model.compile": "a run this long repays the compilation if it gains 5% (assumed; not measured on GPUs)",
+    "model.compile": "a run this long is predicted to repay the compilation",
     "model.expert_quantization=native": "frozen experts stay as published, which saves memory",
     "model.expert_quantization": "rounds the frozen experts (QLoRA); a larger format is slower or does not fit",
     "model.attention": "this model does not support PyTorch's fused attention",

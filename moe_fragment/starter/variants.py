@@ -24,6 +24,7 @@ from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.starter.pretraining import is_pretraining
+from moe_fragment.starter.proposal import may_compile
 from moe_fragment.starter.request import Request
 from moe_fragment.starter.workload import MIN_STEPS, choose_batch
 from moe_fragment.train.model_builder import configuration_of
@@ -58,7 +59,7 @@ class VariantPlanner:
     def __init__(
         self, request: Request, recipe: Recipe, sample: LengthSample, fleet: Fleet, scope: Scope
     ) -> None:
-        job = sampled_job(recipe, sample)
+        job = sampled_job(recipe, sample).model_copy(update={"compile": may_compile(recipe)})
         configuration = configuration_of(recipe).get_text_config(decoder=True)
         self.request = request
         self.sample = sample

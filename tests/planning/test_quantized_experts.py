@@ -64,7 +64,8 @@ def test_dequantization_takes_bounded_memory_and_some_time():
     assert rank_memory(frozen_job()).dequantization == 0
     assert PIECE_BYTES / 2 < rank_memory(job).dequantization < 2 * PIECE_BYTES
     fleet = make_fleet(80, sites=2)
-    assert predict(job, fleet, PINNED).step_s > predict(frozen_job(), fleet, PINNED).step_s
+    large = replace(PINNED, batches=(32, 32))  # In a small batch, the GPU would wait for its host anyway.
+    assert predict(job, fleet, large).step_s > predict(frozen_job(), fleet, large).step_s
 
 
 def test_bf16_experts_are_upcast_one_projection_at_a_time():

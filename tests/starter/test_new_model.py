@@ -8,7 +8,6 @@ import pytest
 
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.starter.optimizer_choice import MUON_SPEEDUP
 from moe_fragment.train.preflight.planned_recipe import written_fields
 from tests.starter.workspace import BUCKET, GRANITE
 from tests.train.runs import story
@@ -133,14 +132,12 @@ def test_layout_is_planned_around_an_override_of_the_sync(run, override, expecte
 
 
 @slow
-def test_gpus_with_slow_fp64_get_adamw_unless_muon_is_requested(run):
+def test_gpus_without_fast_fp64_get_muon_too(run):
     options = ("--data=text.jsonl", "--size=30B", four_sites("25 Gbit/s", "l40s"), LONG, "--json")
     chosen = json.loads(run("init", "new", *options).out)
-    requested = json.loads(run("init", "muon", *options, "train.optimizer=muon").out)
-    assert Recipe.load("new").train.optimizer == "adamw"
-    assert Recipe.load("muon").train.optimizer == "muon"
-    assert "fp64" in Path("new/recipe.yaml").read_text()
-    assert requested["time_s"] > MUON_SPEEDUP * chosen["time_s"]
+    with_adamw = json.loads(run("init", "adamw", *options, "train.optimizer=adamw").out)
+    assert Recipe.load("new").train.optimizer == "muon"
+    assert chosen["time_s"] < 1.14 * with_adamw["time_s"]  # Marin's AdamW needed this many times the steps.
 
 
 @slow

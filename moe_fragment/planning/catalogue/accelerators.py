@@ -34,7 +34,7 @@ class Accelerator(Entry):
     fp8_dense_tflops: Positive | None = None
     """Data sheet FP8 rate, TFLOP/s. If None, FP8 jobs run at the 16-bit rate."""
     fp64_tflops: Positive | None = None
-    """Data sheet fp64 matmul rate, TFLOP/s. If None, the device is assumed to have no fast fp64 units."""
+    """Data sheet fp64 matmul rate, TFLOP/s. No prediction depends on it."""
     lacks: tuple[RatedDtype, ...] = ()
     """Dtypes without native hardware support. The device is not used for jobs in these dtypes."""
     memory: Size

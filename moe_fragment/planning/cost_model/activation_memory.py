@@ -16,7 +16,7 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.traces import ModelTrace
 from moe_fragment.settings.activation_checkpointing import is_layer_recomputed
-from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
+from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_KEPT_LOGITS, MAX_WHOLE_LOGITS
 
 _ROUTING_BYTES = 8
 """Bytes per selected expert that a checkpointed layer keeps, so that its recomputation routes alike."""
@@ -78,7 +78,8 @@ class ActivationMemory:
         """Bytes that the loss of one micro-batch needs, excluding the gradient of the head's weight.
 
         A small batch holds three fp32 tensors of all logits. A large batch holds one chunk of the logits and the
-        gradient of the hidden states, each in fp32 and in the compute dtype.
+        gradient of the hidden states, each in fp32 and in the compute dtype. Compiled runs also keep all logits, up to
+        `MAX_KEPT_LOGITS`.
         """
         logits = self.tokens * self.job.model.vocab_size
         if not self.site.chunks_logits:
@@ -86,7 +87,8 @@ class ActivationMemory:
         if (whole := logits * self.candidate.tensor_parallel) <= MAX_WHOLE_LOGITS:
             return 12.0 * whole
         chunk = (4.0 if self._item == 4 else 4.0 + self._item) * logits / LOGIT_CHUNKS
-        return chunk + (4.0 + self._item) * self.tokens * self.job.model.hidden_size
+        kept = self._item * whole if self.job.compile and whole <= MAX_KEPT_LOGITS else 0.0
+        return kept + chunk + (4.0 + self._item) * self.tokens * self.job.model.hidden_size
 
     @property
     def _item(self) -> int:

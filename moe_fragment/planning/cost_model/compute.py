@@ -3,9 +3,10 @@
 Matmuls are bound by FLOP/s. Norms, gating and token permutation are bound by memory bandwidth, in proportion to the
 saved activations. Narrow models and small experts therefore reach a lower MFU and gain less from FP8.
 
-Not modelled: kernel launches, small or skewed expert batches, FP8's savings in memory and traffic, the fused
-kernels of recurrent layers, and Muon's communication. An offloaded optimizer is assumed not to overlap with compute,
-which is unverified.
+This package's GPUs also accumulate gradients (`accumulation`), and wait for their host (`host`) where it is slower.
+
+Not modelled: small or skewed expert batches, FP8's savings in memory and traffic, the fused kernels of recurrent
+layers, and Muon's communication. An offloaded optimizer is assumed not to overlap with compute, which is unverified.
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.accumulation import accumulation_bytes
 from moe_fragment.planning.cost_model.activations import ITEM_BYTES, row_traffic_bytes
+from moe_fragment.planning.cost_model.host import FORWARD_SHARE, HostTimes, host_times
 from moe_fragment.planning.cost_model.layer_types import MeanLayer, mean_layer
 from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
-from moe_fragment.planning.cost_model.muon import fp64_s, orthogonalization_flops
+from moe_fragment.planning.cost_model.muon import MUON_BYTES, exact_s, orthogonalization_flops
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.cost_model.quantized_experts import dequantization_s
 from moe_fragment.planning.fleet import Site
@@ -30,17 +33,14 @@ from moe_fragment.settings.activation_checkpointing import Level
 ADAM_BYTES = 28
 """Memory traffic per parameter of a fused Adam step: it reads the fp32 gradient, and reads and writes the master
 weight and both moments. Writing the compute-dtype weight is counted separately."""
-
+GRADIENT_PASS_BYTES = 16
+"""Memory traffic per parameter and step with which this package measures, scales and zeroes the gradients."""
 
 PASSES = 12.0
 """Bytes of memory traffic in forward and backward per byte of saved activations. Fitted together with `FP8_PASSES` and
 `sites.PRODUCT_SHARE` on 13 published throughputs by `python -m benchmarks.planning.compute_fit`."""
 FP8_PASSES = 1.25
 """Factor by which FP8 scaling and casting increase memory traffic. Fitted with `PASSES`."""
-
-LAYER_LAUNCH_S = 2e-3
-"""Host time to launch the kernels of one MoE layer's forward or backward pass, assumed to be 200 operators at 10 us.
-It bounds the speed of unmeasured GPUs on short examples. Without it, tiny micro-batches would seem free."""
 
 HOST_UPDATE_S = 45e-9
 """Single-thread seconds per offloaded parameter for gradient clipping and AdamW. Measured on 50M parameters."""
@@ -76,6 +76,8 @@ class LayerTimes:
     """The share of the decoder layers that backward recomputes whole. The output head never is."""
     optimizer_s: float
     """Time for one optimizer step. Memory access time is omitted if the memory bandwidth is unknown."""
+    host_wait_s: float = 0.0
+    """The part of all layers' times in which the device waits for its host, including recomputation."""
 
     def stage_s(self, *, dense: int, sparse: int, rows: float, ends: bool) -> float:
         """Return the seconds that a pipeline stage needs for one forward and backward pass.
@@ -103,6 +105,7 @@ def layer_times(
     tokens: float,
     updated_parameters: float = 0.0,
     candidate: Candidate | None = None,
+    experts_held: int = 0,
 ) -> LayerTimes:
     """Estimate the compute time of each model component on one rank.
 
@@ -117,8 +120,9 @@ def layer_times(
     Args:
         tokens: tokens per rank and micro-batch.
         updated_parameters: number of parameters that this rank's optimizer updates.
-        candidate: the training configuration to evaluate. With None, the optimizer is not offloaded, and `job`
-            decides the level of activation checkpointing.
+        candidate: the training configuration to evaluate. With None, the optimizer is not offloaded, `job` decides
+            the level of activation checkpointing, and neither accumulation nor the host is charged.
+        experts_held: the experts per layer whose gradients the cluster accumulates.
     """
     for field, value in (("tokens", tokens), ("updated_parameters", updated_parameters)):
         if not 0 <= value < math.inf:
@@ -163,16 +167,6 @@ def layer_times(
             rest = rows * (scores * flop_s + passes / 3 * saved * byte_s) if parameters else 0.0
             return PartTimes(matrices + rest, matrices + 2 * rest, 2.0 * trainable * rows * matmul_s)
 
-        optimizer_s = (ADAM_BYTES + item) / site.memory_bytes_per_s
-        if candidate is not None and candidate.offload:
-            # Gradients cross to the host and back in every micro-batch for accumulation; weights return once.
-            crossing = 2 * GRADIENT_BYTES * candidate.micro_batches + item
-            optimizer_s = crossing / HOST_BYTES_PER_S + HOST_UPDATE_S / site.host_speed
-        if job.optimizer == "muon":
-            optimizer_s += orthogonalization_flops(shape) * flop_s
-        optimizer_s *= updated_parameters
-        if candidate is not None:
-            optimizer_s += fp64_s(job, site, candidate)
         head, trained_head = counts.head_matrix + counts.last_norm, trained.head_matrix + trained.last_norm
         return LayerTimes(
             trunk=part(
@@ -193,7 +187,7 @@ def layer_times(
             expert_row=part(counts.one_expert, trained.one_expert, 1, row_traffic_bytes(shape, item)),
             ends=part(head, trained_head, tokens, item * shape.vocab_size, cast=False),
             recomputed_share=0.0,
-            optimizer_s=optimizer_s,
+            optimizer_s=_optimizer_s(job, site, candidate, updated_parameters, flop_s),
         )
 
     def checkpointed(
@@ -221,11 +215,13 @@ def layer_times(
         fp8_s = site.slowdown / site.fp8_flops if job.fp8 and site.fp8_flops else None
         estimate = times(tokens, site.slowdown / site.flops, byte_s, fp8_s)
         estimate = checkpointed(estimate, tokens, byte_s, level, share)
-        if candidate is not None and job.expert_format is not None:
+        if candidate is None:
+            return estimate
+        if job.expert_format is not None:
             estimate = _with_dequantization(estimate, dequantization_s(job, site, candidate))
-        if candidate is not None and job.mean_length is not None and site.slowdown > 1:
-            return _with_launch_time(estimate, rows=tokens * shape.top_k)
-        return estimate
+        if site.slowdown > 1:
+            estimate = _with_accumulation(estimate, job, site, candidate, experts_held)
+        return _with_host(estimate, shape, host_times(job, site, candidate), tokens)
     if not 0 < site.step_s_per_token < math.inf:
         raise FieldError(
             "step_s_per_token", f"expected more than 0 for cluster {site.name}, got {site.step_s_per_token}"
@@ -234,7 +230,27 @@ def layer_times(
     flops_per_byte = site.flops / site.vector_bytes_per_s if site.vector_bytes_per_s < math.inf else 0.0
     flops = checkpointed(times(1, 1), 1, flops_per_byte, measured, shape.recomputed_share(measured))
     flop_s = site.step_s_per_token / _token_s(shape, flops)
-    return checkpointed(times(tokens, flop_s), tokens, flops_per_byte * flop_s, level, share)
+    estimate = checkpointed(times(tokens, flop_s), tokens, flops_per_byte * flop_s, level, share)
+    if candidate is None:
+        return estimate
+    return _with_host(estimate, shape, host_times(job, site, candidate), tokens)
+
+
+def _optimizer_s(
+    job: Job, site: Site, candidate: Candidate | None, parameters: float, flop_s: float
+) -> float:
+    """Return the time in which a rank updates its `parameters`."""
+    item = ITEM_BYTES[job.dtype]
+    is_ours = site.host_slowdown > 0
+    parameter_s = (ADAM_BYTES + item + is_ours * GRADIENT_PASS_BYTES) / site.memory_bytes_per_s
+    if candidate is not None and candidate.offload:
+        # Gradients cross to the host and back in every micro-batch for accumulation; weights return once.
+        crossing = 2 * GRADIENT_BYTES * candidate.micro_batches + item
+        parameter_s = crossing / HOST_BYTES_PER_S + HOST_UPDATE_S / site.host_speed
+    if job.optimizer == "muon":
+        parameter_s += orthogonalization_flops(job.model) * flop_s
+        parameter_s += is_ours * MUON_BYTES[job.compile] / site.memory_bytes_per_s
+    return parameters * parameter_s + (0.0 if candidate is None else exact_s(job, site, candidate))
 
 
 def _with_dequantization(times: LayerTimes, seconds: float) -> LayerTimes:
@@ -245,16 +261,52 @@ def _with_dequantization(times: LayerTimes, seconds: float) -> LayerTimes:
     return replace(times, trunk=trunk)
 
 
-def _with_launch_time(times: LayerTimes, rows: float) -> LayerTimes:
-    """Lengthen the trunk's times until each pass through an MoE layer takes at least `LAYER_LAUNCH_S`."""
-    trunk = times.trunk
-    forward_s = trunk.forward_s + rows * times.expert_row.forward_s
-    backward_s = sum(trunk) + rows * sum(times.expert_row) - forward_s
-    trunk = trunk._replace(
-        forward_s=trunk.forward_s + max(0.0, LAYER_LAUNCH_S - forward_s),
-        activations_s=trunk.activations_s + max(0.0, LAYER_LAUNCH_S - backward_s),
+def _with_accumulation(
+    times: LayerTimes, job: Job, site: Site, candidate: Candidate, experts_held: int
+) -> LayerTimes:
+    """Add the time to accumulate gradients. The experts' counts as the trunk's, being independent of routing."""
+    trained = count_trainable(job.model)
+    trunk_bytes = accumulation_bytes(site, candidate)
+    experts_bytes = experts_held * trained.one_expert * accumulation_bytes(site, candidate, is_expert=True)
+
+    def add(part: PartTimes, moved_bytes: float) -> PartTimes:
+        return part._replace(parameters_s=part.parameters_s + moved_bytes / site.memory_bytes_per_s)
+
+    return replace(
+        times,
+        dense=add(times.dense, trained.one_dense_layer * trunk_bytes),
+        trunk=add(times.trunk, trained.one_sparse_layer * trunk_bytes + experts_bytes),
+        ends=add(times.ends, (trained.embedding + trained.head) * trunk_bytes),
     )
-    return replace(times, trunk=trunk)
+
+
+def _with_host(times: LayerTimes, shape: ModelShape, host: HostTimes, tokens: float) -> LayerTimes:
+    """Lengthen the layers' times until the forward and the backward pass each take as long as the host needs.
+
+    The host runs ahead of the device, so it is compared with whole passes instead of single layers.
+    """
+    if not (host_s := host.total_s(shape)):
+        return times
+    dense = shape.dense_layers
+    sparse = len(shape.moe_layers)
+    parts = ((dense, times.dense), (sparse, times.trunk), (sparse * tokens * shape.top_k, times.expert_row))
+    forward_s = sum(number * part.forward_s for number, part in parts)
+    backward_s = sum(number * sum(part) for number, part in parts) - forward_s
+    forward_wait = max(0.0, FORWARD_SHARE - forward_s / host_s)
+    backward_wait = max(0.0, 1 - FORWARD_SHARE - backward_s / host_s)
+
+    def add(part: PartTimes, layer_s: float) -> PartTimes:
+        return part._replace(
+            forward_s=part.forward_s + forward_wait * layer_s,
+            activations_s=part.activations_s + backward_wait * layer_s,
+        )
+
+    return replace(
+        times,
+        dense=add(times.dense, host.dense_s),
+        trunk=add(times.trunk, host.moe_s),
+        host_wait_s=((1 + times.recomputed_share) * forward_wait + backward_wait) * host_s,
+    )
 
 
 def token_s(job: Job, site: Site) -> float:

@@ -1,7 +1,7 @@
 """The time that Muon takes to orthogonalize its updates.
 
-Matrices whose copies must stay bit-identical are multiplied in fp64, which most GPUs for graphics or inference do
-about a hundred times slower than in bf16.
+Besides its matmuls, it moves memory. Matrices whose copies must stay bit-identical move far more, because their
+operands are quantized before each matmul. The bytes are counted by `python -m benchmarks.train.step_cost`.
 """
 
 from __future__ import annotations
@@ -12,22 +12,26 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape
 
+MUON_BYTES = {False: 60, True: 40}
+"""Bytes per parameter and step that Muon moves in addition to AdamW's, without and with compilation."""
+EXACT_BYTES = {False: 900, True: 200}
+"""The further bytes of a parameter whose copies must stay bit-identical."""
+
 
 def orthogonalization_flops(shape: ModelShape) -> float:
     """Return the mean FLOPs per parameter and step."""
     return (_trunk_flops(shape) + _expert_flops(shape)) / count(shape).total
 
 
-def fp64_s(job: Job, site: Site, candidate: Candidate) -> float:
-    """Return the seconds per step that a GPU spends on the matrices of which several clusters update a copy."""
+def exact_s(job: Job, site: Site, candidate: Candidate) -> float:
+    """Return the seconds per step that it costs a GPU to keep its matrices identical to those of other clusters."""
     keeps_copies_equal = candidate.mode.replicates_trunk and not candidate.has_local_steps
     if job.optimizer != "muon" or len(candidate.batches) == 1 or not keeps_copies_equal:
         return 0.0
-    shape = job.model
-    replicated_share = candidate.replicated / max(1, shape.num_experts)
-    flops = _trunk_flops(shape) + replicated_share * _expert_flops(shape)
-    trained_share = count_trainable(shape).total / count(shape).total
-    return trained_share * flops / (site.ranks * site.fp64_flops)
+    trained = count_trainable(job.model)
+    replicated_share = candidate.replicated / max(1, job.model.num_experts)
+    parameters = trained.trunk - trained.embedding - trained.head + replicated_share * trained.experts
+    return EXACT_BYTES[job.compile] * parameters / (site.ranks * site.memory_bytes_per_s)
 
 
 def _trunk_flops(shape: ModelShape) -> float:

@@ -20,6 +20,7 @@ _WAITS = {
     "sync": "for trunk sync",
     "meeting": "for commit votes",
     "local": "for intra-cluster communication",
+    "host": "for the host to launch kernels",
 }
 _RATES = {
     "measured": "measured with this package",

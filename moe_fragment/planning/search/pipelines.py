@@ -73,7 +73,9 @@ class Partitioner:
         self._layer_s_C: list[float] = []
         for index, site in enumerate(fleet.sites):
             tokens = micro_batch_tokens(job, site, layout.of(index), index)
-            times = layer_times(job, site, tokens=tokens, candidate=layout.of(index))
+            times = layer_times(
+                job, site, tokens=tokens, candidate=layout.of(index), experts_held=layout.replicated
+            )
             dense = job.model.dense_layers
             rows = tokens * job.model.top_k
             all_layers_s = times.stage_s(dense=dense, sparse=self._count - dense, rows=rows, ends=False)

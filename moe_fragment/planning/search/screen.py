@@ -15,7 +15,7 @@ from moe_fragment.planning import pipeline_partition
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.dispatch_traffic import with_steady_state_budget
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes
-from moe_fragment.planning.cost_model.muon import fp64_s
+from moe_fragment.planning.cost_model.muon import exact_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.links import Links
@@ -60,7 +60,7 @@ class Screen:
             )
             compute_s = (m + p - 1) * (layers + traffic.ends_s.sum(axis=0) + 2 * traffic.hop_s)
         self._local_s = float((compute_s + traffic.local_s + traffic.optimizer_s).max())
-        self._fp64_s = self._slowest_fp64_s(candidate)
+        self._exact_s = self._slowest_exact_s(candidate)
         """The part of `_local_s` that depends on the sync strategy."""
         self._exchange_s = self._exchanges(candidate) if self._crosses else 0.0
         self._vote_s = self._transfer(0.0) if self._clusters > 1 else 0.0
@@ -73,7 +73,7 @@ class Screen:
         conversion excludes parameter syncs.
         """
         job = with_steady_state_budget(
-            job, fleet, candidate, lambda tried: cls(tried, fleet, candidate)._passes_s(candidate)
+            job, fleet, candidate, lambda tried: cls(tried, fleet, candidate).passes_s(candidate)
         )
         return cls(job, fleet, candidate)
 
@@ -124,11 +124,12 @@ class Screen:
                 total_s = max(total_s, traversal_s + (m - 1) * round_s / in_flight)
         return total_s
 
-    def _passes_s(self, candidate: Candidate) -> float:
+    def passes_s(self, candidate: Candidate) -> float:
+        """Estimate the mean seconds per step without the sync."""
         return self._local_s + self._exchange_s / candidate.exchange_every
 
-    def _slowest_fp64_s(self, candidate: Candidate) -> float:
-        return max(fp64_s(self.job, site, candidate) for site in self._fleet.sites)
+    def _slowest_exact_s(self, candidate: Candidate) -> float:
+        return max(exact_s(self.job, site, candidate) for site in self._fleet.sites)
 
     def step_s(self, candidate: Candidate) -> float:
         """Estimate the mean seconds per step of the training plan `candidate`.
@@ -141,7 +142,7 @@ class Screen:
         return max(step_s, self._serial(self._bytes_per_step(candidate)))
 
     def _step_without_refresh_s(self, candidate: Candidate) -> float:
-        base = self._passes_s(candidate) - self._fp64_s + self._slowest_fp64_s(candidate)
+        base = self.passes_s(candidate) - self._exact_s + self._slowest_exact_s(candidate)
         if candidate.mode.steps_in_lockstep:
             base += self._vote_s
         if self._clusters == 1:

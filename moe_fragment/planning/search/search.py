@@ -17,11 +17,11 @@ from moe_fragment.planning.cost_model.availability import availability
 from moe_fragment.planning.cost_model.checkpoints import checkpoint_usd_per_step
 from moe_fragment.planning.cost_model.compute import token_s
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
-from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.interleaving import MAX_INTERLEAVE, with_best_interleave
 from moe_fragment.planning.search.layouts import Layouts, family
 from moe_fragment.planning.search.loss_penalty import penalty
 from moe_fragment.planning.search.pipelines import best_pipeline
@@ -41,8 +41,6 @@ PROBE_BYTES = 1e9
 """Message size used to compare links when grouping the clusters of a large fleet."""
 SIMULATED = 24
 """Number of top candidates to simulate in addition to the baselines. Among similar candidates, only the best counts."""
-MAX_INTERLEAVE = 16
-"""Maximum number of interleaved chunks per micro-batch."""
 BALANCE_ROUNDS = 3
 """Iterations of rebalancing the batch to equalize the clusters' step times."""
 
@@ -327,7 +325,7 @@ class Search:
             balanced = self._balance(fleet, layout)
             if len(fleet.sites) > 1:
                 if allows(balanced, interleave=MAX_INTERLEAVE):
-                    balanced = replace(balanced, interleave=self._interleave_chunks(fleet, balanced))
+                    balanced = with_best_interleave(self._job, with_stage_rails(fleet, balanced), balanced)
                 if self._job.overlap_forward_backward and allows(balanced, overlap_forward_backward=True):
                     balanced = replace(balanced, overlap_forward_backward=True)
                 if self._job.delay_wgrad:
@@ -340,18 +338,6 @@ class Search:
         return (
             wanted if allows(wanted) and math.isfinite(self.layouts.slowest_s(fleet, wanted)) else candidate
         )
-
-    def _interleave_chunks(self, fleet: Fleet, candidate: Candidate) -> int:
-        """Return the number of chunks to split each micro-batch into.
-
-        Splitting lets one chunk's communication overlap with another chunk's compute. A chunk needs at least one
-        sequence, so the result is the smallest micro-batch size of any cluster, capped at `MAX_INTERLEAVE`.
-        """
-        sequences = (
-            batch // (stage_ranks(site, candidate) * candidate.micro_batches)
-            for batch, site in zip(candidate.batches, fleet.sites, strict=True)
-        )
-        return max(1, min(MAX_INTERLEAVE, *sequences))
 
     def _strategies(self, candidate: Candidate) -> Iterator[Candidate]:
         job = self._job
@@ -451,5 +437,4 @@ def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:
 
 # Released names.
 WHOLE = MAX_EXHAUSTIVE
-TURNS = MAX_INTERLEAVE
 REFINED = BALANCE_ROUNDS

@@ -35,7 +35,8 @@ class Prediction:
     """Model FLOP/s, excluding recomputation, relative to the sustained matmul rate (not the data sheet's)."""
     terms: Mapping[str, float]
     """Mean wait per step by cause: `exchange` (remote experts, or a cross-cluster pipeline's transfers and
-    bubbles), `sync` (including replica updates), `meeting` (commit votes) and `local` (intra-cluster collectives)."""
+    bubbles), `sync` (including replica updates), `meeting` (commit votes), `local` (intra-cluster collectives) and
+    `host` (Python launches kernels more slowly than the device runs them)."""
     memory: tuple[Memory, ...]
     """Peak memory of each cluster's most loaded rank."""
 
@@ -142,13 +143,15 @@ def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
         sent = sent + np.clip(capacity - sent, 0.0, updates)
     ranks = np.array([site.ranks for site in fleet.sites], dtype=float)
     flops = np.array([site.flops for site in fleet.sites])
-    busy = traffic.compute_s * candidate.micro_batches
+    busy = (traffic.compute_s - traffic.host_wait_s) * candidate.micro_batches
+    terms = {cause: (seconds - before.waits[cause]) / span for cause, seconds in after.waits.items()}
+    terms["host"] = float(traffic.host_wait_s.mean()) * candidate.micro_batches
     useful = training_flops_per_token(job.model, job.attention_length) * candidate.sequences
     return Prediction(
         step_s=step_s,
         wan_bytes={(source, target): float(sent[source, target]) for source, target in fleet.paths},
         compute_utilisation=float((busy / cluster_s * ranks).sum() / ranks.sum()),
         mfu=useful * job.tokens_per_sequence / step_s / float((flops * ranks).sum()),
-        terms={cause: (seconds - before.waits[cause]) / span for cause, seconds in after.waits.items()},
+        terms=terms,
         memory=traffic.memory,
     )

@@ -73,6 +73,8 @@ class LayerTraffic:
     memory: tuple[Memory, ...]
     compute_s: np.ndarray
     """Compute time per micro-batch for all layers of an average stage, including recomputation."""
+    host_wait_s: np.ndarray
+    """The part of `compute_s` in which the device waits for its host."""
 
 
 def traffic_of(job: Job, fleet: Fleet, candidate: Candidate) -> LayerTraffic:
@@ -100,7 +102,12 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     tokens = [micro_batch_tokens(job, site, layout, i) for i, site, layout in clusters]
     times = [
         layer_times(
-            job, site, tokens=tokens[i], updated_parameters=used[i].updated_parameters, candidate=layout
+            job,
+            site,
+            tokens=tokens[i],
+            updated_parameters=used[i].updated_parameters,
+            candidate=layout,
+            experts_held=held[i],
         )
         for i, site, layout in clusters
     ]
@@ -151,6 +158,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     replicated = 4.0 * trained.experts * candidate.replicated / experts
     experts_s = np.array([cost.experts_s for cost in local])
     stage_layers = np.array([sum(stage.sparse for stage in part) / len(part) for part in parts])
+    depth = np.array([sum(stage.dense + stage.sparse for stage in part) / len(part) for part in parts])
     return LayerTraffic(
         trunk_s=np.array([cost.trunk for cost in times]).T,
         shared_s=np.array([cost.shared for cost in times]).T,
@@ -178,4 +186,5 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         layers=layers,
         memory=tuple(used),
         compute_s=compute_s,
+        host_wait_s=np.array([cost.host_wait_s for cost in times]) * depth / shape.num_layers,
     )

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from pydantic import ValidationError
 
 from moe_fragment.planning import fleet_of
+from moe_fragment.planning.architecture import NATIVE_MODEL_TYPE
 from moe_fragment.planning.bucket_location import with_uploads
 from moe_fragment.planning.candidate import Candidate, Engine
 from moe_fragment.planning.cost_model.bucket import through_bucket
@@ -104,6 +105,9 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None, shape: Mod
             optimizer=train.optimizer,
             activation_checkpointing=recipe.model.activation_checkpointing,
             eager_attention=recipe.model.attention == "eager",
+            compile=recipe.model.compile,
+            is_native=configuration.model_type == NATIVE_MODEL_TYPE,
+            has_adapters=recipe.model.lora is not None or recipe.model.adapter is not None,
             groups=(
                 getattr(configuration, "n_group", None) or 1,
                 getattr(configuration, "topk_group", None) or 1,

@@ -215,7 +215,7 @@ def _link_problems(row: PlanRow) -> Iterator[str]:
     if len(row.clusters) == 1:
         return
     step_s = row.prediction.step_s
-    waiting_s = sum(seconds for cause, seconds in row.prediction.terms.items() if cause != "local")
+    waiting_s = sum(row.prediction.terms[cause] for cause in ("exchange", "sync", "meeting"))
     steps = (row.job.tokens or math.inf) / row.tokens_per_step
     if waiting_s > _MAX_WAITING * step_s and steps * waiting_s > NEGLIGIBLE_S:
         percent = min(99, math.floor(100 * waiting_s / step_s))

@@ -13,7 +13,7 @@ from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model.all_reduce import FABRIC_LATENCY_S, NCCL_DELAYS
 from moe_fragment.planning.cost_model.compute import PASSES, LayerTimes, layer_times, token_s
 from moe_fragment.planning.cost_model.local_collectives import LocalTimes, local_collectives
-from moe_fragment.planning.cost_model.muon import orthogonalization_flops
+from moe_fragment.planning.cost_model.muon import EXACT_BYTES, orthogonalization_flops
 from moe_fragment.planning.cost_model.parameters import (
     attention_flops_per_token,
     count,
@@ -123,17 +123,18 @@ def test_muon_flops_match_the_flop_counter() -> None:
     assert more == pytest.approx(orthogonalization_flops(shape) * 3e9 / SITE.flops)
 
 
-def test_muon_multiplies_in_fp64_what_several_clusters_update() -> None:
+def test_muon_quantizes_what_several_clusters_update() -> None:
     shape = MIXTRAL
     with_muon = Job(model=shape, sequence_length=1, batch=2, optimizer="muon")
-    site = replace(SITE, fp64_flops=1e12)
     pinned = Candidate(strategy="allreduce", batches=(1, 1), pinned=(4, 4))
     replicated = replace(pinned, pinned=(0, 0), replicated=8)
 
     def optimizer_s(candidate: Candidate, requested: Job = with_muon) -> float:
-        return layer_times(requested, site, tokens=0, candidate=candidate).optimizer_s
+        return layer_times(requested, SITE, tokens=0, candidate=candidate).optimizer_s
 
-    whole_s = orthogonalization_flops(shape) * count(shape).total / (site.ranks * 1e12)
+    matrices = count(shape).total - count(shape).embedding - count(shape).head
+    whole_s = EXACT_BYTES[False] * matrices / (SITE.ranks * 3e12)
+    assert optimizer_s(replicated, with_muon.model_copy(update={"compile": True})) < whole_s / 2
     assert optimizer_s(replicated) == pytest.approx(whole_s)
     assert 0 < optimizer_s(pinned) < 0.05 * whole_s
     assert optimizer_s(replace(replicated, strategy="diloco", every=30)) == 0
