@@ -69,6 +69,8 @@ class Site:
     """Whether the loss is computed in vocabulary chunks. The tuned frameworks were fitted with whole logits."""
     fuses_experts: bool = True
     """Whether experts save only their up projection for backward. The tuned frameworks save every activation."""
+    reduces_to_owners: bool = True
+    """Whether ZeRO-1 and ZeRO-2 send a gradient only to its shard. The tuned frameworks were fitted with all-reduce."""
     slowdown: float = 1.0
     """Factor on the estimated forward and backward times. It does not apply to a measured step time."""
     host_slowdown: float = 0.0

@@ -193,6 +193,7 @@ def _site(
         host_slowdown=0.0 if tuned or uses_mfu or name == "cpu" else GPU_HOST_SLOWDOWN,
         chunks_logits=not tuned,
         fuses_experts=not tuned,
+        reduces_to_owners=not tuned,
         blocks_on_checkpoints=not tuned,
         ranks_per_node=per_node,
         node_bytes_per_s=_node_rate(cluster, row, local),

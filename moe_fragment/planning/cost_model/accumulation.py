@@ -10,26 +10,32 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.fleet import Site
 
-IN_PLACE_BYTES = 10
-"""ZeRO-1 and expert parallelism read a gradient, and read and write its fp32 sum."""
-BUCKETED_BYTES = 20
-"""ZeRO-2 copies a gradient to a bucket and converts it, before the reduction."""
-DEEPSPEED_BYTES = 30
-"""ZeRO-3 and offloading leave the gradients to DeepSpeed, which makes further passes."""
-CHUNK_BYTES = 6
-"""What each further interleaved chunk adds."""
+ADD_BYTES = 10
+"""Adding in place reads a gradient, and reads and writes its fp32 sum."""
+BUCKET_BYTES = 4
+"""ZeRO-2 copies a gradient to a bucket. After the reduction, a rank adds only its shard."""
+DEEPSPEED_BYTES = 35
+"""ZeRO-3 and offloading leave the gradients to DeepSpeed. Assumed to equal the count for its own ZeRO-2."""
+MERGE_BYTES = 6
+"""Autograd adds up the gradients of a parameter that is used several times, before it accumulates them."""
 
 
 def accumulation_bytes(site: Site, candidate: Candidate, *, is_expert: bool = False) -> float:
-    """Return the bytes that a rank moves in a micro-batch, per trained parameter of the trunk or of an expert."""
+    """Return the bytes that a rank moves in a micro-batch, per trained parameter of the trunk or of an expert.
+
+    A parameter is used once per interleaved chunk. An expert is used again for the tokens of other clusters, and adds
+    each of its gradients in place if the rank holds its whole sum.
+    """
     ranks = stage_ranks(site, candidate)
-    chunks_bytes = CHUNK_BYTES * (candidate.interleave - 1)
+    uses = candidate.interleave * (2 if is_expert and candidate.always_sends_tokens else 1)
     if is_expert and candidate.expert_parallel:
-        return (IN_PLACE_BYTES + chunks_bytes) / ranks
+        return uses * ADD_BYTES / ranks
     if candidate.zero == 3 or candidate.offload:
-        first_bytes = DEEPSPEED_BYTES
+        first_bytes: float = DEEPSPEED_BYTES
     elif candidate.zero == 2 and ranks > 1:
-        first_bytes = BUCKETED_BYTES
+        first_bytes = BUCKET_BYTES + ADD_BYTES / ranks
+    elif is_expert:
+        return uses * ADD_BYTES
     else:
-        first_bytes = IN_PLACE_BYTES
-    return (first_bytes + chunks_bytes) / candidate.tensor_parallel
+        first_bytes = ADD_BYTES
+    return (first_bytes + (uses - 1) * MERGE_BYTES) / (1 if is_expert else candidate.tensor_parallel)

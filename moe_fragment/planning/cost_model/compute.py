@@ -33,8 +33,8 @@ from moe_fragment.settings.activation_checkpointing import Level
 ADAM_BYTES = 28
 """Memory traffic per parameter of a fused Adam step: it reads the fp32 gradient, and reads and writes the master
 weight and both moments. Writing the compute-dtype weight is counted separately."""
-GRADIENT_PASS_BYTES = 16
-"""Memory traffic per parameter and step with which this package measures, scales and zeroes the gradients."""
+BOOKKEEPING_BYTES = 32
+"""Further traffic per parameter and step, with which this package clips and zeroes gradients and checks weights."""
 
 PASSES = 12.0
 """Bytes of memory traffic in forward and backward per byte of saved activations. Fitted together with `FP8_PASSES` and
@@ -242,7 +242,7 @@ def _optimizer_s(
     """Return the time in which a rank updates its `parameters`."""
     item = ITEM_BYTES[job.dtype]
     is_ours = site.host_slowdown > 0
-    parameter_s = (ADAM_BYTES + item + is_ours * GRADIENT_PASS_BYTES) / site.memory_bytes_per_s
+    parameter_s = (ADAM_BYTES + item + is_ours * BOOKKEEPING_BYTES) / site.memory_bytes_per_s
     if candidate is not None and candidate.offload:
         # Gradients cross to the host and back in every micro-batch for accumulation; weights return once.
         crossing = 2 * GRADIENT_BYTES * candidate.micro_batches + item

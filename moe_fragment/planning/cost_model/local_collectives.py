@@ -71,8 +71,9 @@ def local_collectives(
 ) -> LocalTimes:
     """Estimate the intra-cluster communication times of a cluster with `experts_held` experts per layer.
 
-    * ZeRO-0 all-reduces gradients once, in the weights' dtype. ZeRO-1 all-reduces them in fp32 and all-gathers the
-      weights. ZeRO-2 all-reduces after every micro-batch (`use_multi_rank_bucket_allreduce`).
+    * ZeRO-0 all-reduces gradients once, in the weights' dtype. ZeRO-1 reduces them to their owners in fp32, and
+      all-gathers the weights. ZeRO-2 reduces after every micro-batch, in the weights' dtype. With offloading, both
+      all-reduce in fp32 instead, as the tuned frameworks are assumed to.
     * ZeRO-3 all-gathers each layer twice and reduce-scatters its gradient in every micro-batch. DeepSpeed can reuse
       gathered weights (`stage3_max_reuse_distance`), but the estimate ignores that. For models below 1e9 parameters,
       the all-gather time may therefore be up to twice too high.
@@ -172,10 +173,12 @@ def _zero(
             return _all_reduce(site, width, item * total), 0.0
         case 1 | 2:
             times = micro if candidate.zero == 2 else 1
-            return (
-                times * _all_reduce(site, width, GRADIENT_BYTES * total),
-                _all_reduce(site, width, item * total) / 2,
-            )
+            if site.reduces_to_owners and not candidate.offload:
+                element_bytes = item if candidate.zero == 2 else GRADIENT_BYTES
+                reduce_s = _all_reduce(site, width, element_bytes * total) / 2
+            else:
+                reduce_s = _all_reduce(site, width, GRADIENT_BYTES * total)
+            return times * reduce_s, _all_reduce(site, width, item * total) / 2
         case 3:
             reduced, gathered = (
                 sum(times * _all_reduce(site, width, item * part) for times, part in group if part)

@@ -12,9 +12,9 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape
 
-MUON_BYTES = {False: 60, True: 40}
+MUON_BYTES = {False: 72, True: 18}
 """Bytes per parameter and step that Muon moves in addition to AdamW's, without and with compilation."""
-EXACT_BYTES = {False: 900, True: 200}
+EXACT_BYTES = {False: 1600, True: 190}
 """The further bytes of a parameter whose copies must stay bit-identical."""
 
 

@@ -53,7 +53,7 @@ def test_main_job(tmp_path, accelerator):
         init = start("init", "new", *options, *PINNED, *SMALL, "model.compile=true", f"train.steps={STEPS}")
         assert init.wait() == 0, init.output
         lost = Recipe.load(tmp_path / "new").fleet().names[-1]
-        launch = start("launch", "new", "--restarts=0")
+        launch = start("launch", "new")
 
         def is_due():
             return launch.process.poll() is not None or reached_step(directory) >= FATAL_STEP
@@ -61,14 +61,14 @@ def test_main_job(tmp_path, accelerator):
         until(is_due, 1200, lambda: launch.output)
         assert launch.process.poll() is None, launch.output
         kill_cluster(psutil.Process(launch.process.pid), lost)
-        launch.wait(900)
+        assert launch.wait(900) == 0, launch.output
         export = start("export", directory, "--out=model")
-        assert export.wait() == 0, launch.output + export.output
+        assert export.wait() == 0, export.output
 
     log = RunLog(directory)
+    assert {*log.absent["cluster"]} == {lost}
     last_steps = log.steps.groupby("cluster", observed=True)["step"].max()
-    assert last_steps.pop(lost) < STEPS
-    assert list(last_steps) == [STEPS] * 3
+    assert list(last_steps.drop(lost)) == [STEPS] * 3
     if accelerator == "cpu":
         assert not len(log.events.query("kind == 'compile_failed'"))
         compiled = log.events.query("kind == 'compiled'")

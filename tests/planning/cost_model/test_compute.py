@@ -174,7 +174,10 @@ def test_zero_1_reduces_once_and_gathers() -> None:
     inside = 2 * 7 / 8 / 4e11
     across = 2 * 1 / 2 / 8 / 5e10
     latency = FABRIC_LATENCY_S + NCCL_DELAYS * 1e-5
-    assert result.reduce_s == pytest.approx(4 * total * (inside + across) + latency)
+    all_reduce_s = 4 * total * (inside + across) + latency
+    assert result.reduce_s == pytest.approx(all_reduce_s / 2)
+    assert collectives(offload=True).reduce_s == pytest.approx(all_reduce_s)
+    assert collectives(replace(SITE, reduces_to_owners=False)).reduce_s == pytest.approx(all_reduce_s)
     assert result.gather_s == pytest.approx((2 * total * (inside + across) + latency) / 2)
     assert result.exposed_share == 1
     assert result.exposed_s(1e9) == pytest.approx(result.reduce_s + result.gather_s)
@@ -183,11 +186,11 @@ def test_zero_1_reduces_once_and_gathers() -> None:
 
 def test_other_zero_stages() -> None:
     one, two, three = (collectives(zero=zero, micro_batches=4) for zero in (1, 2, 3))
-    assert two.reduce_s == pytest.approx(4 * one.reduce_s)
+    assert two.reduce_s == pytest.approx(4 * one.gather_s)  # half an all-reduce in bf16 per micro-batch
     assert two.gather_s == one.gather_s
     assert three.gather_s == pytest.approx(2 * three.reduce_s)
     assert three.reduce_s > 4 * one.gather_s  # as many bytes per micro-batch, and a latency per layer
-    assert collectives(zero=0).reduce_s < one.reduce_s
+    assert collectives(zero=0).reduce_s == pytest.approx(2 * one.gather_s)
     assert collectives(zero=0).gather_s == 0
 
 

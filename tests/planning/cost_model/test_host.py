@@ -73,7 +73,7 @@ def test_only_blocks_make_a_compiled_host_faster(job_changes, changes):
     assert compiled_s == eager_s
 
 
-def test_accumulation_costs_a_micro_batch_without_tokens_and_grows_with_the_zero_stage():
+def test_accumulation_costs_a_micro_batch_without_tokens():
     site = replace(h100s(ranks=2).sites[0], host_slowdown=0.0)
 
     def moved_bytes(**changes):
@@ -84,7 +84,7 @@ def test_accumulation_costs_a_micro_batch_without_tokens_and_grows_with_the_zero
         return seconds * site.memory_bytes_per_s
 
     assert moved_bytes() == pytest.approx((2 + 4 + 4) * count(SHAPE).total, rel=1e-3)
-    assert moved_bytes(expert_parallel=True) < moved_bytes() < moved_bytes(zero=2) < moved_bytes(zero=3)
+    assert moved_bytes(expert_parallel=True) < moved_bytes() < moved_bytes(zero=3)
     assert moved_bytes() < moved_bytes(interleave=2)
 
 
