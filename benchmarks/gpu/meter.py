@@ -65,7 +65,7 @@ def time_steps(loop: Loop, steps: int) -> Timings:
     step_s = []
     micro_batch_s = []
     for _ in range(steps):
-        with _marking(loop, _record_event if is_gpu else time.perf_counter) as marks:
+        with marking(loop, _record_event if is_gpu else time.perf_counter) as marks:
             _synchronize(loop)
             started_s = time.perf_counter()
             loss = loop.step()
@@ -86,7 +86,7 @@ def profile_step(loop: Loop) -> Profile:
 
     is_gpu = loop.device.type == "cuda"
     with (
-        _marking(loop, _launch_mark if is_gpu else _annotate_mark),
+        marking(loop, _launch_mark if is_gpu else _annotate_mark),
         torch.profiler.profile(
             activities=[ProfilerActivity.CUDA if is_gpu else ProfilerActivity.CPU]
         ) as profiler,
@@ -110,7 +110,7 @@ def profile_step(loop: Loop) -> Profile:
 
 
 @contextmanager
-def _marking(loop: Loop, mark: Callable[[], Any]) -> Iterator[list[Any]]:
+def marking(loop: Loop, mark: Callable[[], Any]) -> Iterator[list[Any]]:
     """Call `mark` before each forward pass, and collect its results."""
     marks = []
     with loop.embedding.register_forward_pre_hook(lambda *_: marks.append(mark())):

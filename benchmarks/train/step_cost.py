@@ -1,31 +1,36 @@
 """What a training step costs besides its matmuls: the host's time, and the bytes that the other kernels move.
 
 The rows train `init`'s 60B recipe, and its LoRA recipe for Qwen3-30B-A3B, on CPUs with three sequences of four tokens
-per micro-batch. A rank holds as many experts as in the real layout. Each row runs with two numbers of micro-batches,
-which separates the cost of a micro-batch from the cost that a step adds. The peers are a tuned plain loop, whose blocks
-are compiled whole, and transformers with peft.
+per micro-batch. A rank holds as many experts as in the real layout. The peers are a tuned plain loop, whose blocks are
+compiled whole, and transformers with peft.
 
 Time is measured at the real depth and width 16 in fp32, where hardly any of it is arithmetic. It approximates the time
-that the host needs to launch a GPU's work. A row and its peer take turns. The time per step is a lower bound, because
-at the real widths the optimizer and the sync divide their work into more pieces.
+that the host needs to launch a GPU's work. A row and its peer take turns on one core. The time per step is a lower
+bound, because at the real widths the optimizer and the sync divide their work into more pieces.
 
 Bytes are counted in bf16, on a few layers of width 256, in all threads and in compiled graphs; see
-`benchmarks/train/launch_counter.py`. They exclude collectives, and the copies between a GPU and its host.
+`benchmarks/train/launch_counter.py`. They exclude collectives, and the copies between a GPU and its host. Two numbers
+of micro-batches separate the bytes of a micro-batch from those that a step adds.
 """
 
 from __future__ import annotations
 
+import os
 import statistics
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+import psutil
+
 from benchmarks import fleet
+from benchmarks.gpu.meter import inner_micro_batches, marking
 from benchmarks.train import sides, workloads
 from benchmarks.train.step_cost_rows import BYTES, PEERS, ROWS, TIME, Recipes, Row, Scale
 from benchmarks.workers import Workers
@@ -35,7 +40,7 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 
 _TIMEOUT_S = 3600.0
-PEER_S = {"60b": 0.0, "qwen": 0.0}
+PEER_S = {"60b": 1.0, "qwen": 1.0}
 """Each workload's peer's seconds per micro-batch, on the core on which the planner's host times were fitted."""
 TIME_COLUMNS = {
     "row": "{row}",
@@ -71,10 +76,12 @@ class Cost(NamedTuple):
 
 
 class StepTime(NamedTuple):
-    """A rank's CPU seconds in one step."""
+    """A rank's CPU seconds per micro-batch, and those that a step adds to its micro-batches."""
 
-    training_thread_s: float
-    other_threads_s: float
+    micro_batch_s: float
+    step_s: float
+    other_threads_micro_batch_s: float
+    other_threads_step_s: float
 
 
 class Traffic(NamedTuple):
@@ -107,13 +114,31 @@ def count_divided_parameters(recipe: Recipe) -> tuple[int, int]:
     return parameters - experts + own_experts, own_experts
 
 
+def read_clocks() -> np.ndarray:
+    """Return the CPU seconds of this thread, and of the process's other threads."""
+    thread_s = time.thread_time()
+    return np.array([thread_s, time.process_time() - thread_s])
+
+
 def time_step(loop: sides.Loop) -> StepTime:
     """Run one step."""
-    process_s = time.process_time()
-    thread_s = time.thread_time()
-    loop.step()
-    thread_s = time.thread_time() - thread_s
-    return StepTime(thread_s, time.process_time() - process_s - thread_s)
+    micro_batches = loop.recipe.train.gradient_accumulation_steps
+    with marking(loop, read_clocks) as marks:
+        started_s = read_clocks()
+        loop.step()
+        total_s = read_clocks() - started_s
+    inner = inner_micro_batches(marks, micro_batches)
+    assert inner is not None
+    micro_batch_s = (inner[1] - inner[0]) / (micro_batches - 2)
+    step_s = total_s - micro_batches * micro_batch_s
+    return StepTime(micro_batch_s[0], step_s[0], micro_batch_s[1], step_s[1])
+
+
+def pin_to_core(_loop: sides.Loop, core: int) -> None:
+    """Run all threads on one core. Ranks on two threads of a core would slow each other, but not a lone peer."""
+    for thread in psutil.Process().threads():
+        with suppress(ProcessLookupError):
+            os.sched_setaffinity(thread.id, {core})
 
 
 def read_warnings(loop: sides.Loop) -> list[str]:
@@ -154,34 +179,22 @@ def start_row(row: Row, recipe: Recipe) -> Iterator[Workers]:
 
 
 @contextmanager
-def start_warm_runs(row: Row, recipes: Recipes) -> Iterator[list[Workers]]:
-    """Start a row for each length of a step. The second run finds the kernels of the first in the cache."""
-    with ExitStack() as stack:
-        runs = []
-        for micro_batches in TIME.micro_batches:
-            runs.append(stack.enter_context(start_row(row, recipes.build(row, TIME, micro_batches))))
-            runs[-1].run(sides.warm_up, timeout_s=_TIMEOUT_S)
-        yield runs
+def start_warm_run(row: Row, recipes: Recipes) -> Iterator[Workers]:
+    """Start a row, and prepare it for timing."""
+    with start_row(row, recipes.build(row, TIME, *TIME.micro_batches)) as workers:
+        workers.run(sides.warm_up, timeout_s=_TIMEOUT_S)
+        workers.run(pin_to_core, max(os.sched_getaffinity(0)))
+        yield workers
 
 
-def time_turn(runs: Sequence[Workers]) -> list[StepTime]:
-    """Time one step of each run, and return the means over its ranks."""
-    return [StepTime(*map(statistics.fmean, zip(*run.run(time_step), strict=True))) for run in runs]
+def time_turn(workers: Workers) -> StepTime:
+    """Time one step, and return the means over the ranks."""
+    return StepTime(*np.mean(workers.run(time_step), axis=0))
 
 
-def summarize_times(turns: Sequence[Sequence[StepTime]]) -> dict[str, float]:
-    """Return the costs that follow from the shortest time of each run, because other load only adds time."""
-    runs = list(zip(*turns, strict=True))
-    training = [min(step.training_thread_s for step in run) for run in runs]
-    others = [min(step.other_threads_s for step in run) for run in runs]
-    training_cost = separate(training, TIME.micro_batches)
-    other_cost = separate(others, TIME.micro_batches)
-    return {
-        "micro_batch_s": training_cost.micro_batch,
-        "step_s": training_cost.step,
-        "other_threads_micro_batch_s": other_cost.micro_batch,
-        "other_threads_step_s": other_cost.step,
-    }
+def summarize_times(turns: Sequence[StepTime]) -> dict[str, float]:
+    """Return the medians over `turns`."""
+    return StepTime(*np.median(turns, axis=0).tolist())._asdict()
 
 
 def predict_host_s(recipe: Recipe) -> float:
@@ -195,18 +208,19 @@ def predict_host_s(recipe: Recipe) -> float:
 def measure_times(peer: Row, rows: Sequence[Row], recipes: Recipes, turns: int) -> Iterator[dict[str, Any]]:
     """Yield the times of each row, and then those of the peer over all turns."""
     peer_turns = []
-    with start_warm_runs(peer, recipes) as peer_runs:
+    with start_warm_run(peer, recipes) as peer_run:
         for row in rows:
             row_turns = []
-            with start_warm_runs(row, recipes) as runs:
+            ratios = []
+            with start_warm_run(row, recipes) as run:
                 for _ in range(turns):
-                    row_turns.append(time_turn(runs))
-                    peer_turns.append(time_turn(peer_runs))
-                warnings = runs[0].run(read_warnings)[0]
+                    row_turns.append(time_turn(run))
+                    peer_turns.append(time_turn(peer_run))
+                    ratios.append(row_turns[-1].micro_batch_s / peer_turns[-1].micro_batch_s)
+                warnings = run.run(read_warnings)[0]
             times = summarize_times(row_turns)
-            ratio = times["micro_batch_s"] / summarize_times(peer_turns[-turns:])["micro_batch_s"]
             predicted = predict_host_s(recipes.build(row, TIME, 1)) / PEER_S[row.workload]
-            comparison = {"against_peer": ratio, "predicted_against_peer": predicted}
+            comparison = {"against_peer": statistics.median(ratios), "predicted_against_peer": predicted}
             yield describe(row, recipes, TIME) | times | comparison | {"warnings": warnings}
     comparison = {"against_peer": 1.0, "predicted_against_peer": 1.0}
     yield describe(peer, recipes, TIME) | summarize_times(peer_turns) | comparison | {"warnings": []}
@@ -287,7 +301,11 @@ def measure(rows: Sequence[Row], recipes: Recipes, quantities: Sequence[str], tu
         if selected and TIME.name in quantities:
             for times in measure_times(peer, selected, recipes, turns):
                 results["time"].append(times)
-                fleet.say(f"{times['row']}: {times['micro_batch_s']:.3f} s per micro-batch")
+                fleet.say(
+                    "{row}: {micro_batch_s:.3f} s per micro-batch, {against_peer:.2f} times the peer's".format_map(
+                        times
+                    )
+                )
         if selected and BYTES.name in quantities:
             for row in (*selected, peer):
                 results["bytes"].append(measure_bytes(row, recipes))
@@ -313,7 +331,7 @@ def main() -> None:
         help=f"repeatable; the peer always runs too. Default: all of {', '.join(names)}",
     )
     parser.add_argument("--only", choices=(TIME.name, BYTES.name), help="measure only this")
-    parser.add_argument("--turns", type=int, default=9, help="timed steps of each length")
+    parser.add_argument("--turns", type=int, default=9, help="timed steps of each row")
     parser.add_argument("--sources", type=int, default=5, metavar="N", help="list the N largest sources")
     parser.add_argument("--inputs", type=Path, help="keep `init`'s recipes in this directory, and reuse them")
     options = parser.parse_args()

@@ -55,8 +55,8 @@ class Scale:
     """The size at which a quantity is measured."""
 
     name: str
-    micro_batches: tuple[int, int]
-    """The two lengths of a step. Both are above one, because a single micro-batch accumulates nothing."""
+    micro_batches: tuple[int, ...]
+    """The lengths of a step. All are above one, because a single micro-batch accumulates nothing."""
     hidden_sizes: dict[str, int]
     """By workload."""
     changes: dict[str, dict[str, int]]
@@ -66,7 +66,7 @@ class Scale:
 
 TIME = Scale(
     name="time",
-    micro_batches=(2, 6),
+    micro_batches=(5,),
     hidden_sizes={"60b": 16, "qwen": 16},
     # A CPU's grouped matmul loops over the experts, whereas a GPU's is one launch.
     changes={"60b": {}, "qwen": {"num_experts": 16}},
