@@ -40,7 +40,7 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 
 _TIMEOUT_S = 3600.0
-PEER_S = {"60b": 1.0, "qwen": 1.0}
+PEER_S = {"60b": 0.02, "qwen": 0.2}
 """Each workload's peer's seconds per micro-batch, on the core on which the planner's host times were fitted."""
 TIME_COLUMNS = {
     "row": "{row}",

@@ -1,8 +1,8 @@
 """The time that a rank's Python thread needs to launch the kernels of a micro-batch.
 
 It does not depend on the tokens or the widths. A GPU that would finish a pass sooner waits for it. Each interleaved
-chunk repeats it. The constants are seconds for forward and backward on one core of an AMD EPYC 9005, fitted on
-`python -m benchmarks.train.step_cost`.
+chunk repeats it. The constants are seconds for forward and backward on one AMD EPYC core, fitted on
+`python -m benchmarks.train.step_cost`, whose plain loop takes 20 ms there.
 
 Not modelled: the hooks of ZeRO-3 and of tensor parallelism, and the many more operators of recurrent layers.
 """
@@ -34,30 +34,38 @@ class HostTimes(NamedTuple):
         return shape.dense_layers * self.dense_s + len(shape.moe_layers) * self.moe_s
 
 
-EAGER = HostTimes(dense_s=2e-3, moe_s=5e-3)
+EAGER = HostTimes(dense_s=1.5e-3, moe_s=4.9e-3)
 """A layer that calls its modules one by one. Compiling only the small regions inside them changes little."""
-IN_BLOCKS = HostTimes(dense_s=0.5e-3, moe_s=1.5e-3)
+IN_BLOCKS = HostTimes(dense_s=0.75e-3, moe_s=3.4e-3)
 """A FragmentMoe layer that is compiled in blocks."""
-ADAPTERS_S = 1e-3
+SELECTIVE_S = 2.9e-3
+"""What selective activation checkpointing adds to a layer, unless it runs in blocks."""
+RECOMPUTED_S = 1.7e-3
+"""What the hooks of whole-layer checkpointing add to a layer, besides the second forward pass."""
+ADAPTERS_S = 0.6e-3
 """What LoRA adds to a layer."""
-DISPATCH_S = 2e-3
+DISPATCH_S = 5.4e-3
 """What the exchanges with other clusters add to an MoE layer."""
-EXPERT_PARALLEL_S = 2e-3
+EXPERT_PARALLEL_S = 10e-3
 """What the exchanges inside a cluster add to an MoE layer."""
 
 
 def host_times(job: Job, site: Site, candidate: Candidate) -> HostTimes:
     """Return the host's time per layer and micro-batch on one of a cluster's ranks."""
-    dense_s, moe_s = IN_BLOCKS if _runs_in_blocks(job, site, candidate) else EAGER
+    in_blocks = _runs_in_blocks(job, site, candidate)
+    dense_s, moe_s = IN_BLOCKS if in_blocks else EAGER
+    recomputed_share = candidate.recomputed_share(job)
+    added_s = recomputed_share * RECOMPUTED_S
+    if candidate.checkpointing_level(job) and not in_blocks:
+        added_s += (1 - recomputed_share) * SELECTIVE_S
     if job.has_adapters:
-        dense_s += ADAPTERS_S
-        moe_s += ADAPTERS_S
+        added_s += ADAPTERS_S
     if candidate.uses_remote_experts and len(candidate.batches) > 1:
         moe_s += DISPATCH_S / candidate.exchange_every
     if candidate.expert_parallel and stage_ranks(site, candidate) > 1:
         moe_s += EXPERT_PARALLEL_S
     factor = site.host_slowdown * candidate.interleave
-    return HostTimes(factor * dense_s, factor * moe_s)
+    return HostTimes(factor * (dense_s + added_s), factor * (moe_s + added_s))
 
 
 def micro_batch_host_s(job: Job, site: Site, candidate: Candidate) -> float:

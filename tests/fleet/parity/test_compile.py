@@ -171,7 +171,9 @@ def test_published_family(fleets, tmp_path, family):
 def test_lora(fleets, tmp_path, zero):
     model = LORA | {"activation_checkpointing": "selective"}
     recipe = finetune_recipe(tmp_path, save_base(tmp_path / "base"), model, zero=zero, **TRAIN)
-    assert_matches_eager(fleets, tmp_path, recipe, SMALL | EXPERTS | {"MLP activation"})
+    # Below ZeRO-3, the frozen experts stay in bf16, and a loop outside the graphs converts them.
+    experts = EXPERTS if zero == "zero3-fp32" else {"expert activation"}
+    assert_matches_eager(fleets, tmp_path, recipe, SMALL | experts | {"MLP activation"})
 
 
 @pytest.mark.parametrize(("overlaps", "zero"), [(False, "zero2-bf16"), (True, "zero1-fp32")])

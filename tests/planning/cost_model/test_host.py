@@ -65,7 +65,7 @@ def test_a_given_speed_includes_the_host(options):
 )
 def test_only_blocks_make_a_compiled_host_faster(job_changes, changes):
     site = h100s(ranks=2).sites[0]
-    assert micro_batch_host_s(COMPILED, site, ALONE) < micro_batch_host_s(EAGER, site, ALONE) / 2
+    assert micro_batch_host_s(COMPILED, site, ALONE) < 0.7 * micro_batch_host_s(EAGER, site, ALONE)
     compiled_s, eager_s = (
         micro_batch_host_s(job.model_copy(update=job_changes), site, replace(ALONE, **changes))
         for job in (COMPILED, EAGER)

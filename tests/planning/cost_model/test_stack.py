@@ -9,9 +9,11 @@ import pytest
 
 from moe_fragment.planning import Job, predict
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model import accumulation
 from moe_fragment.planning.search.ranking_table import cells
 from moe_fragment.planning.search.render import row_json
 from moe_fragment.planning.search.result import PlanRow, make_row
+from moe_fragment.planning.simulator import traffic
 from moe_fragment.planning.sites import fleet_of
 from moe_fragment.topology import Topology
 
@@ -35,8 +37,10 @@ def rates(model: str, gpus: int) -> list[float]:
     return [16384 / end.prediction.step_s for end in (row, row.best_case)]
 
 
-def test_slowdowns_reproduce_the_runs_they_were_fitted_on() -> None:
+def test_slowdowns_reproduce_the_runs_they_were_fitted_on(monkeypatch: pytest.MonkeyPatch) -> None:
     assert rates("Qwen3-30B-A3B", 32)[0] == pytest.approx(3184, rel=0.01)
+    monkeypatch.setattr(accumulation, "DEEPSPEED_BYTES", accumulation.ADD_BYTES)  # The second run used FSDP2.
+    monkeypatch.setattr(traffic, "_traffic_of", traffic._traffic_of.__wrapped__)
     assert rates("Qwen3-30B-A3B", 16)[1] == pytest.approx(5843, rel=0.01)
 
 
