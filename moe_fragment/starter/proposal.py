@@ -28,6 +28,7 @@ from moe_fragment.starter.objective import (
 )
 from moe_fragment.starter.request import Request
 from moe_fragment.starter.validation import with_evaluation, with_samples
+from moe_fragment.starter.workload import may_compile
 from moe_fragment.topology import Topology
 from moe_fragment.train.model_builder import configuration_of
 from moe_fragment.train.preflight.data_lengths import sampled_job
@@ -79,13 +80,6 @@ def job_for(recipe: Recipe, sample: LengthSample, shape: ModelShape | None = Non
     return sampled_job(recipe, sample, shape).model_copy(
         update={"max_length": None, "compile": may_compile(recipe)}
     )
-
-
-def may_compile(recipe: Recipe) -> bool:
-    """Return whether a recipe is planned as compiled: on request, or by default if all clusters have GPUs."""
-    if "compile" in recipe.model.model_fields_set:
-        return recipe.model.compile
-    return all(cluster.accelerator != "cpu" for cluster in recipe.fleet().clusters)
 
 
 def fleet_for(recipe: Recipe, job: Job) -> tuple[Fleet, list[str]]:

@@ -24,9 +24,8 @@ from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.starter.pretraining import is_pretraining
-from moe_fragment.starter.proposal import may_compile
 from moe_fragment.starter.request import Request
-from moe_fragment.starter.workload import MIN_STEPS, choose_batch
+from moe_fragment.starter.workload import MIN_STEPS, choose_batch, may_compile
 from moe_fragment.train.model_builder import configuration_of
 from moe_fragment.train.preflight.data_lengths import sampled_job, with_workload
 from moe_fragment.train.preflight.planned_recipe import written_fields

@@ -1,4 +1,4 @@
-"""Chooses the sequence length, the number of epochs and the batch size from a sample of the data."""
+"""Chooses the sequence length, the number of epochs, the batch size and the compilation that plans assume."""
 
 from __future__ import annotations
 
@@ -59,3 +59,10 @@ def choose_batch(recipe: Recipe, sample: LengthSample) -> int:
     per_rank = min(largest / ranks, _TOKENS_PER_GPU / sample_tokens)
     # A power of two divides into micro-batches without padding.
     return max(least_per_rank, 2 ** math.floor(math.log2(max(1, per_rank)))) * ranks
+
+
+def may_compile(recipe: Recipe) -> bool:
+    """Return whether a recipe is planned as compiled: on request, or by default if all clusters have GPUs."""
+    if "compile" in recipe.model.model_fields_set:
+        return recipe.model.compile
+    return all(cluster.accelerator != "cpu" for cluster in recipe.fleet().clusters)

@@ -57,7 +57,7 @@ def _planner(plain: Design, sites: Sites) -> DesignPlanner:
     batch = sites.count * sites.gpus * _TOKENS_PER_GPU // plain.context
     tokens = max(scaling.optimal_tokens(plain.shape), 1e4 * batch * plain.context)
     job = Job(model=plain.shape, sequence_length=plain.context, batch=batch, tokens=tokens)
-    job = job.model_copy(update={"dispatch_quantization": "int8"})
+    job = job.model_copy(update={"dispatch_quantization": "int8", "compile": True, "is_native": True})
     return DesignPlanner(job, sites.fleet(), Scope(placements="dispatch"))
 
 
