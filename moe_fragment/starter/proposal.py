@@ -186,8 +186,10 @@ def count_steps(recipe: Recipe, row: PlanRow) -> int | None:
 
 def _repays_compilation(recipe: Recipe, compiled: PlanRow, eager: PlanRow) -> bool:
     """Return whether a run is so long that compiling saves more time than it takes."""
-    compute_s = compiled.prediction.step_s * compiled.prediction.compute_utilisation
-    saved_s = _COMPILATION_GAIN * compute_s + eager.prediction.step_s - compiled.prediction.step_s
+    prediction = compiled.prediction
+    kernels_s = _COMPILATION_GAIN * prediction.step_s * prediction.compute_utilisation
+    # Faster kernels do not help a GPU that waits for its host.
+    saved_s = eager.prediction.step_s - prediction.step_s + max(0.0, kernels_s - prediction.terms["host"])
     return (count_steps(recipe, compiled) or 0) * saved_s > _COMPILATION_S
 
 

@@ -52,7 +52,7 @@ def test_two_halls_example(plan_json: Any) -> None:
 @pytest.mark.slow
 def test_three_regions_example(plan_json: Any) -> None:
     result = plan_json(PLANS["three-regions"])
-    assert result["best"]["clusters"] == ["oregon", "frankfurt"]
+    assert result["best"]["clusters"] == ["oregon"]
     together = next(row for row in result["strategies"] if len(row["clusters"]) == 3)
     part = EXAMPLES.split("## Three regions")[1].split("\n## ")[0]
     assert f"{_speed(result['best'])} useful tokens" in part

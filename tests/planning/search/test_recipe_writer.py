@@ -95,7 +95,7 @@ def test_tensor_parallelism_is_dropped_because_plans_assume_none(tmp_path: Path)
 def test_delayed_wgrad_is_kept_only_if_it_fits(delay_wgrad: int, kept: int) -> None:
     job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=128, delay_wgrad=delay_wgrad)
     sites = fleet(site("a", ranks=16), site("b", ranks=16))
-    rows = plan(job, sites, strategies=["allreduce"], exchange=["tokens"], together=True).rows
+    rows = plan(job, sites, strategies=["allreduce"], exchange=["tokens"], together=True, recompute=True).rows
     eligible = [row.candidate for row in rows if row.candidate.zero < 3 and row.candidate.stages == 1]
     # Without expert parallelism, each rank would need 58 GB for the fp32 gradients of its cluster's experts.
     assert {(one.expert_parallel, one.delay_wgrad) for one in eligible} == {(True, kept), (False, 0)}
