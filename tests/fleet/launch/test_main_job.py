@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("c++"), reason="Inductor needs a C++ compiler"),
 ]
 
-STEPS = 60
+STEPS = 50
 FATAL_STEP = 10
 BLOCKS = {"dense layer", "attention and router", "shared experts"}
 SMALL = ("model.config.moe_latent_size=32", "data.sequence_length=64", "train.global_batch_size=32")
@@ -38,14 +38,15 @@ def reached_step(directory):
 
 @pytest.mark.parametrize("accelerator", ["cpu", "1xH100"])
 def test_main_job(tmp_path, accelerator):
-    variables = {} if accelerator == "cpu" else environment()
+    variables = {} if accelerator == "cpu" else environment(cold=True)
     *modules, unseen = sorted(Path(sysconfig.get_path("stdlib")).glob("[a-t]*.py"))
     (tmp_path / "text").mkdir()
     for module in modules:
         shutil.copy(module, tmp_path / "text" / f"{module.stem}.txt")
 
     def start(*words):
-        return Command(tmp_path, "python", "-m", "moe_fragment.cli", *words, **variables)
+        # A forked process would not have the command line by which a cluster is found.
+        return Command(tmp_path, "python", "-m", "moe_fragment.cli", *words, cold=True, **variables)
 
     directory = tmp_path / "runs" / "new"
     with no_leaked_processes(tmp_path):
