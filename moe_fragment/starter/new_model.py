@@ -19,6 +19,7 @@ from moe_fragment.planning.design.comparison import PlannedDesign
 from moe_fragment.planning.design.quality import gain_share
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.loss_penalty import SMALLEST
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
@@ -200,19 +201,29 @@ def _within_budget(proposal: Proposal, request: Request, budget: Budget) -> Prop
     assert row is not None
     assert sample is not None
     available = scaling.MAX_EPOCHS * (pretraining.epoch_tokens(proposal.recipe, sample) or math.inf)
-    steps = int(min(budget.tokens(row), available) / row.tokens_per_step)
     fields = written_fields(proposal.recipe)
     fields["train"].pop("epochs", None)
     fields["train"].pop("steps", None)
     fields["train"].pop("eval_every", None)
     fields["model"].pop("compile", None)
-    while steps:
+    shape = row.job.model
+
+    def affordable_steps(row: PlanRow) -> int:
+        return int(min(budget.tokens(row), available) / row.tokens_per_step)
+
+    def with_steps(steps: int) -> Proposal:
         sized = fields | {"train": {"steps": steps, **fields["train"]}}
-        final = complete(request.build(sized), request, sample, row.job.model)
+        return complete(request.build(sized), request, sample, shape)
+
+    # The length of a run decides whether it is compiled, and so its speed.
+    if steps := affordable_steps(row):
+        steps = affordable_steps(with_steps(steps).row or row)
+    while steps:
+        final = with_steps(steps)
         assert final.row is not None
         # The uploads of the best and the last step cost the same in a shorter run, which raises its price per step.
-        affordable = int(budget.tokens(final.row) / final.row.tokens_per_step)
-        if steps <= affordable or not final.row.checkpoint_usd_per_hour:
+        affordable = affordable_steps(final.row)
+        if steps <= affordable:
             return replace(proposal, recipe=final.recipe, row=final.row)
         steps = affordable
     raise ConfigError(

@@ -33,3 +33,9 @@ def run(shapes_cache, tmp_path, monkeypatch, capfd):
         return output
 
     return command
+
+
+@pytest.fixture
+def fast_host(monkeypatch):
+    """Keep the host's time out of plans. It rules out small micro-batches, and so pipelines of short examples."""
+    monkeypatch.setattr("moe_fragment.planning.sites.GPU_HOST_SLOWDOWN", 0.1)

@@ -31,7 +31,7 @@ def test_readme_command_bills_its_uploads_and_saves_rarely(init):
     write_chats(Path("chats.jsonl"), rows=50_000, longest=800)
     out = init()
     train = Recipe.load("tune").train
-    assert train.checkpoint_interval_s == 34 * 60
+    assert train.checkpoint_interval_s == 43 * 60
     assert "each checkpoint sends 3.21 GB from gcp to the bucket, for 0.29 USD" in out
     assert "the bucket is assumed to be in aws:us-west-2" in out
     steps = int(re.search(r"steps +about (\d+)", out)[1])

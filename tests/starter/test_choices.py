@@ -23,6 +23,7 @@ slow = pytest.mark.slow
 
 
 @slow
+@pytest.mark.usefixtures("fast_host")
 def test_small_gpu_gets_a_smaller_adapter_instead_of_optimizer_offload(run):
     options = ("--cluster=H100:72GB", "train.epochs=300")
     out = run(*INIT, QWEN, *options).out
@@ -140,6 +141,7 @@ def test_frozen_replicas_through_a_bucket_are_validated(run):
 
 
 @slow
+@pytest.mark.usefixtures("fast_host")
 def test_model_without_pipeline_support_gets_a_plan_without_stages(run, monkeypatch):
     options = (
         QWEN,

@@ -49,6 +49,7 @@ def test_samples_are_left_out_where_a_token_takes_seconds(run):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fast_host")
 def test_asking_for_samples_avoids_a_pipeline(run):
     write_chats(Path("chats.jsonl"), rows=20_000, longest=1500)
     out = run(*INIT, QWEN, *FLEETS["two-clouds"]).out

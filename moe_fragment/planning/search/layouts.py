@@ -136,7 +136,7 @@ class Layouts:
 
         * The fastest layout.
         * The layout with the fewest micro-batches, because each micro-batch may cross the WAN.
-        * If tokens are sent between clusters, the same two picks among ZeRO-1 and ZeRO-2 layouts. Only those can
+        * If tokens are sent between clusters, the same two picks for ZeRO-1 and for ZeRO-2. Only those can
           overlap token transfers with compute.
         * If tokens or weights are sent, the variants of the second pick with more micro-batches and less recomputation.
 
@@ -156,7 +156,8 @@ class Layouts:
             return sorted((self._fastest(fleet, members) for members in families.values()), key=step_s)
         kinds = [options]
         if candidate.mode.dispatches_tokens and len(fleet.sites) > 1:
-            kinds.append([option for option in options if allows(option, interleave=2)])
+            overlapping = [option for option in options if allows(option, interleave=2)]
+            kinds += [[option for option in overlapping if option.zero == zero] for zero in (1, 2)]
         chosen: list[Candidate] = []
         for kind in filter(None, kinds):
             few = min(kind, key=lambda option: (option.offload, option.micro_batches, step_s(option)))
