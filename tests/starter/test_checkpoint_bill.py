@@ -32,12 +32,13 @@ def test_readme_command_bills_its_uploads_and_saves_rarely(init):
     out = init()
     train = Recipe.load("tune").train
     assert train.checkpoint_interval_s == 43 * 60
-    assert "each checkpoint sends 3.21 GB from gcp to the bucket, for 0.29 USD" in out
+    assert "each checkpoint sends 5.14 GB from gcp to the bucket, for 0.46 USD" in out
     assert "the bucket is assumed to be in aws:us-west-2" in out
     steps = int(re.search(r"steps +about (\d+)", out)[1])
     cost = re.search(r"about (\S+) USD: (\S+) USD for rent .* and (\S+) USD for traffic \((\S+) of it", out)
     total, rent, traffic, checkpoints = map(float, cost.groups())
-    assert checkpoints == pytest.approx((1 + steps // train.eval_every) * UPLOAD_USD, abs=0.01)
+    upload_usd = UPLOAD_USD * 32 / 20  # Overlapped local SGD also saves the sync that is in flight.
+    assert checkpoints == pytest.approx((1 + steps // train.eval_every) * upload_usd, abs=0.01)
     assert total == pytest.approx(rent + traffic, abs=0.011)
     assert traffic > checkpoints
 

@@ -23,9 +23,8 @@ slow = pytest.mark.slow
 
 
 @slow
-@pytest.mark.usefixtures("fast_host")
 def test_small_gpu_gets_a_smaller_adapter_instead_of_optimizer_offload(run):
-    options = ("--cluster=H100:72GB", "train.epochs=300")
+    options = ("--cluster=H100:72GB", "train.epochs=300", "model.compile=false")
     out = run(*INIT, QWEN, *options).out
     recipe = Recipe.load("tune")
     assert not offloads(recipe.deepspeed_config("local"))
@@ -151,6 +150,9 @@ def test_model_without_pipeline_support_gets_a_plan_without_stages(run, monkeypa
         "model.lora.r=16",
     )
     write_chats(Path("chats.jsonl"), rows=100, longest=10)
+    monkeypatch.setattr(
+        "moe_fragment.planning.sites._node_rate", lambda *_: 5e9
+    )  # A slow bus favours pipelines.
     run(*INIT, *options)
     assert Recipe.load("tune").stages > 1
     monkeypatch.setattr("moe_fragment.backends.deepspeed.pipeline.stages.NORM", "another_norm")

@@ -74,7 +74,7 @@ def test_main_job(tmp_path, accelerator):
         assert not len(log.events.query("kind == 'compile_failed'"))
         compiled = log.events.query("kind == 'compiled'")
         assert compiled["cluster"].nunique() == 4
-        assert all({*regions} >= BLOCKS for regions in compiled["regions"])
+        assert all({*fields["regions"]} >= BLOCKS for fields in compiled["fields"])
 
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "model", trust_remote_code=True)
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "model", trust_remote_code=True)
