@@ -23,8 +23,9 @@ slow = pytest.mark.slow
 
 
 @slow
+@pytest.mark.usefixtures("fast_host")
 def test_small_gpu_gets_a_smaller_adapter_instead_of_optimizer_offload(run):
-    options = ("--cluster=H100:72GB", "train.epochs=300", "model.compile=false")
+    options = ("--cluster=H100:71GB", "train.epochs=300")
     out = run(*INIT, QWEN, *options).out
     recipe = Recipe.load("tune")
     assert not offloads(recipe.deepspeed_config("local"))

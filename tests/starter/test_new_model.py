@@ -52,7 +52,7 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
     assert recipe.model.config["moe_latent_size"] < recipe.model.config["hidden_size"]
     assert (recipe.experts.exchange, recipe.experts.dispatch_quantization) == ("tokens", "int8")
     assert "not exact" in out
-    assert recipe.model.activation_checkpointing == "selective"
+    assert recipe.model.activation_checkpointing == 0.75
     assert recipe.model.compile
     assert recipe.train.optimizer == "muon"
     assert written_fields(recipe)["sync"] == {"strategy": "allreduce", "codec": "int8", "requantize": True}
