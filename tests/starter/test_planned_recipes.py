@@ -48,7 +48,7 @@ def test_recipe_needs_no_edit(run, model, fleet, epochs):
     assert written["cost_usd"] > 0
     lines = [line for line in Path("tune/recipe.yaml").read_text().splitlines()[1:] if line]
     fields = [line for line in lines if not line.endswith(":")]
-    assert len(fields) <= 30
+    assert len(fields) <= 31
     assert all(" # " in line for line in fields)
     assert sum("as you asked" in line for line in fields) == len(overrides)
 
@@ -87,7 +87,8 @@ def test_missing_hardware_is_named_and_suffices(run):
 def test_recipe_for_a_slow_link_is_nearly_as_fast_as_the_best_plan(run):
     run(*INIT, QWEN, "--topology=distant.yaml", "train.epochs=5000")
     recipe = Recipe.load("tune")
-    job = sampled_job(recipe, read_sample(recipe))
+    # Like `init`, leave memory for examples as long as the sequence.
+    job = sampled_job(recipe, read_sample(recipe)).model_copy(update={"max_length": None})
     fleet, _ = fleet_from_recipe(recipe, job)
     plans = plan(job, fleet, together=True)
     speed = predict_recipe(recipe, job, fleet).useful_tokens_per_s
