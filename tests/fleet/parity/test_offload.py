@@ -116,7 +116,8 @@ def test_resumed_diloco_run_matches_one_without_offload(fleets: Fleets, tmp_path
         )
         for run, each in (("plain", on_device), ("offloaded", config))
     )
-    fleets(2, 1).run(train_without_main_grad, plain)
+    is_offloaded = "offload_optimizer" in config["zero_optimization"]
+    fleets(2, 1).run(train_without_main_grad if is_offloaded else train, plain)
     fleets(2, 1).run(train_to, offloaded, 2)
     assert fleets(2, 1).run(train, offloaded) == [[2, 2], [2]]
     expected, actual = (state_of(tmp_path, recipe, 4) for recipe in (plain, offloaded))
