@@ -7,7 +7,7 @@ import os
 from typing import Any
 
 from moe_fragment import Recipe, Step, init_world
-from moe_fragment.runtime.compilation import WARM_UP_STEPS
+from moe_fragment.observe.slowed_steps import WARM_UP_STEPS
 from moe_fragment.runtime.hooks import Hooks
 from moe_fragment.train.trainer import RecipeTrainer
 

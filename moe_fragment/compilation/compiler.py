@@ -83,8 +83,8 @@ class Compiler:
         self.report = CompileReport()
         self.is_warming_up = True
         """Whether new graphs may be compiled."""
-        self.missed_calls = 0
-        """The number of calls after the warm-up for which a graph could have been compiled."""
+        self.missed_calls: Counter[str] = Counter()
+        """The calls after the warm-up for which a graph could have been compiled, by the name of their region."""
         self._is_checking = False
         self._busy = busy
         self._backend = backend
@@ -101,7 +101,7 @@ class Compiler:
         result = self._run_graphs(region, args, recompute)
         if result is NOT_COMPILED and self._can_compile(region, args):
             if not self.is_warming_up:
-                self.missed_calls += 1
+                self.missed_calls[region.name] += 1
             elif threading.current_thread() is self._thread or not region.in_background:
                 self._compile(region, args, recompute)
                 result = self._run_graphs(region, args, recompute)
@@ -123,10 +123,16 @@ class Compiler:
                 self.run(region, args, recompute=False)
 
     def _run_graphs(self, region: Region[Any], args: tuple[Any, ...], recompute: bool) -> Any:
-        for graph in self._graphs[region]:
-            result = graph.run(region.function, recompute, args)
-            if result is not NOT_COMPILED:
-                return result
+        # torch names a graph only by its hash. A range costs too much to open when nothing records it.
+        with (
+            torch.profiler.record_function(region.name)
+            if torch.autograd._profiler_enabled()
+            else nullcontext()
+        ):
+            for graph in self._graphs[region]:
+                result = graph.run(region.function, recompute, args)
+                if result is not NOT_COMPILED:
+                    return result
         return NOT_COMPILED
 
     def _can_compile(self, region: Region[Any], args: Sequence[Any]) -> bool:

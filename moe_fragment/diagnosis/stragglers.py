@@ -17,7 +17,8 @@ import pandas as pd
 from moe_fragment.diagnosis.anomalies import Anomaly
 from moe_fragment.diagnosis.causes import Suspect
 from moe_fragment.diagnosis.evidence import Evidence, as_float, step_ranges, true_steps
-from moe_fragment.observe.layout import TRACED
+from moe_fragment.observe.layout import COMPILING, TRACED
+from moe_fragment.observe.slowed_steps import slowed_steps
 from moe_fragment.units import format_duration, format_rate
 
 _SLOW_RATIO, _SLOW_S = 1.5, 0.1
@@ -55,9 +56,9 @@ class StepTimes:
         self.duration = evidence.table("step_s").copy()
         for start in (0, *(event.step for event in evidence.events("resumed", "joined"))):
             self.duration.loc[start + 1 : start + _COLD_STEPS] = np.nan
-        for event in evidence.events(TRACED):  # in the next step, the other clusters wait for the export
-            first_step = np.fmin(as_float(event.fields.get("first_step")), event.step)
-            self.duration.loc[int(first_step) : event.step + 1] = np.nan
+        for event in evidence.events(COMPILING, TRACED):
+            steps = slowed_steps(event.kind, event.step, event.fields)
+            self.duration.loc[steps.start : steps.stop - 1] = np.nan
         if evidence.has("trunk_behind"):  # asynchronous clusters wait for each other in the last step
             self.duration.loc[evidence.last] = np.nan
         self.baseline = self.baseline_of(self.duration)

@@ -40,8 +40,10 @@ def training_rows(health: Mapping[str, Any]) -> Iterator[Row]:
 
 def step_time_rows(health: Mapping[str, Any]) -> Iterator[Row]:
     """Describe each cluster's recent step time, and its parts from the largest to the smallest."""
+    if compiling := health.get("compiling"):
+        yield "compiling", f"on {join_names(compiling)}; this can take minutes"
     clusters = health.get("step_time") or {}
-    return _labelled(
+    yield from _labelled(
         "step time", (line for name, times in clusters.items() for line in _step_time_lines(name, times))
     )
 

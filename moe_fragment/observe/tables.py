@@ -38,7 +38,7 @@ class TextTable:
     text_columns: int = 1
     """Number of leading columns that hold text. The remaining columns are numeric and right-aligned."""
     footnote: str = ""
-    """A note about omitted rows, shown below the table."""
+    """A note, such as one about omitted rows, shown below the table."""
 
 
 def emulated_suffix(emulated: bool) -> str:
@@ -109,6 +109,7 @@ def time_breakdown(summary: Mapping[str, Any]) -> TextTable:
             (name, *(format_number(stats[field], "{:,.1f}") for field in TIMES), f"{stats['tokens']:,}")
             for name, stats in summary["per_cluster"].items()
         ),
+        footnote="Totals of the run. Overlap is transfer time during compute, so it adds no time.",
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -17,14 +18,13 @@ from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.regions import use_regions, use_rotary_regions
 from moe_fragment.observe.layout import COMPILE_FAILED, COMPILED, COMPILING
+from moe_fragment.observe.slowed_steps import WARM_UP_STEPS
 from moe_fragment.prose import join_names
 from moe_fragment.runtime.hooks import HookDispatcher, Hooks
 from moe_fragment.runtime.step import Step
 from moe_fragment.schema import ConfigError
 from moe_fragment.units import format_duration
 
-WARM_UP_STEPS = 3
-"""A process compiles during this many steps. Later, a call that no graph fits runs eagerly."""
 REVIEW_STEPS = 20
 """The warm-up is repeated if this many steps have had at least as many such calls, as after a change of batch size."""
 _CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
@@ -49,6 +49,7 @@ class Compilation(Hooks):
         self._is_announced = False
         self._reported_failures: set[str] = set()
         self._reported_graphs = 0
+        self._reported_s = 0.0
         self._cleanup = ExitStack()
         self._closed = threading.Event()
         # Only the first rank can report progress, and it may be idle while a later pipeline stage compiles.
@@ -81,9 +82,18 @@ class Compilation(Hooks):
             self._finish_warm_up_step()
         elif self._steps == REVIEW_STEPS:
             self._steps = 0
-            missed_calls = max(self._fabric.cluster_gather(self.compiler.missed_calls))
-            self.compiler.missed_calls = 0
-            self.compiler.is_warming_up = missed_calls >= REVIEW_STEPS
+            self._review()
+
+    def _review(self) -> None:
+        missed: Counter[str] = max(self._fabric.cluster_gather(self.compiler.missed_calls), key=Counter.total)
+        self.compiler.missed_calls = Counter()
+        if missed.total() >= REVIEW_STEPS:
+            self.compiler.is_warming_up = True
+            message = (
+                f"compiling again in the next {WARM_UP_STEPS} steps, because no graph has fitted {missed.total():,} "
+                f"recent calls of {join_names(sorted(missed))}"
+            )
+            self._hooks.log_event(COMPILING, message, cache=self._cache)
 
     def _finish_warm_up_step(self) -> None:
         self.compiler.compile_postponed()
@@ -131,13 +141,17 @@ class Compilation(Hooks):
             self._hooks.log_event(COMPILE_FAILED, message, regions=names, disagrees=cause.disagrees)
 
     def _report_graphs(self, reports: Sequence[CompileReport]) -> None:
-        graphs = max(sum(report.graphs.values()) for report in reports)
+        """Log what the warm-up that has just ended has added."""
+        graphs = max(sum(report.graphs.values()) for report in reports) - self._reported_graphs
         names = sorted({name for report in reports for name in report.graphs})
-        seconds = max(report.seconds for report in reports)
-        if graphs > self._reported_graphs:
-            self._reported_graphs = graphs
+        seconds = max(report.seconds for report in reports) - self._reported_s
+        if graphs > 0:
+            self._reported_graphs += graphs
+            self._reported_s += seconds
+            what = f"{graphs} graphs" if graphs > 1 else "1 graph"
+            checked = "them" if graphs > 1 else "it"
             message = (
-                f"compiled {graphs} graphs in {format_duration(seconds)}, and checked them against eager mode"
+                f"compiled {what} in {format_duration(seconds)}, and checked {checked} against eager mode"
             )
             self._hooks.log_event(COMPILED, message, graphs=graphs, regions=names, seconds=seconds)
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from statistics import fmean
+from typing import Any, NamedTuple
 
 from moe_fragment.catalog.disk import read_identity
 from moe_fragment.catalog.identity import Identity
@@ -13,6 +14,7 @@ from moe_fragment.catalog.pieces import Kind, Listing, Piece
 from moe_fragment.observe.follow import input_tokens, read_tail
 from moe_fragment.observe.layout import (
     ABSENT,
+    COMPILING,
     EVALUATIONS_FILE,
     EVENTS_FILE,
     GONE,
@@ -21,6 +23,7 @@ from moe_fragment.observe.layout import (
     UNTRAINED,
     WAITING,
 )
+from moe_fragment.observe.slowed_steps import slowed_steps
 from moe_fragment.run_directory import final_path
 
 TAIL_BYTES = 1 << 18
@@ -28,6 +31,14 @@ TAIL_BYTES = 1 << 18
 _SHORTEST_S, _LARGEST = 1e-9, 1e18
 _NUMBERS = ("time", "step", "resume_step", "tokens", "input_tokens", "loss", "step_s")
 Row = dict[str, Any]
+
+
+class _Interval(NamedTuple):
+    """A step's input tokens, and the time since the step before."""
+
+    step: int
+    tokens: float
+    seconds: float
 
 
 class ClusterTail:
@@ -43,8 +54,9 @@ class ClusterTail:
         """The step from which the cluster last resumed, if that was recent."""
         self.gaps_s: dict[int, float] = {}
         """The time between each recent step and the one before, by step."""
-        self._intervals: list[tuple[float, float]] = []
-        """The input tokens of recent steps, each with the time since the step before."""
+        self._intervals: list[_Interval] = []
+        self.slowed: list[range] = []
+        """The steps that `leave_out_slowed_steps` has excluded from the speeds."""
         pauses = [event["time"] for event in self.events if event.get("kind") == WAITING]
         previous: Row | None = None
         for row in _read(directory, METRICS_FILE):
@@ -55,7 +67,9 @@ class ClusterTail:
                 self.rows = {step: kept for step, kept in self.rows.items() if step <= self.step}
                 continue
             if previous is not None and not any(previous["time"] <= at <= row["time"] for at in pauses):
-                self._intervals.append((input_tokens(row), row["time"] - previous["time"]))
+                self._intervals.append(
+                    _Interval(row["step"], input_tokens(row), row["time"] - previous["time"])
+                )
                 self.gaps_s[row["step"]] = max(
                     0.0, row["time"] - previous["time"] - (row.get("step_s") or 0.0)
                 )
@@ -63,20 +77,39 @@ class ClusterTail:
             self.rows[self.step] = row
         self.last: Row = self.rows[max(self.rows)] if self.rows else {}
         if not self._intervals and self.last.get("step_s"):
-            self._intervals = [(input_tokens(self.last), self.last["step_s"])]
+            self._intervals = [_Interval(self.last["step"], input_tokens(self.last), self.last["step_s"])]
+
+    def is_slowed(self, step: int) -> bool:
+        """Return whether any cluster was compiling or tracing in `step`."""
+        return any(step in steps for steps in self.slowed)
+
+    @property
+    def _typical_intervals(self) -> list[_Interval]:
+        return [
+            interval for interval in self._intervals if not self.is_slowed(interval.step)
+        ] or self._intervals
+
+    @property
+    def is_compiling(self) -> bool:
+        """Whether the cluster's next step is one in which it compiles."""
+        return any(
+            self.step + 1 in slowed_steps(COMPILING, int(event["step"]), None)
+            for event in self.events
+            if event.get("kind") == COMPILING
+        )
 
     @property
     def step_s(self) -> float | None:
         """The mean wall-clock time of recent steps, including evaluations and saves."""
-        total_s = sum(seconds for _, seconds in self._intervals)
-        return total_s / len(self._intervals) if total_s > _SHORTEST_S else None
+        intervals = self._typical_intervals
+        total_s = sum(interval.seconds for interval in intervals)
+        return total_s / len(intervals) if total_s > _SHORTEST_S else None
 
     @property
     def tokens_per_s(self) -> float | None:
         """The cluster's recent throughput."""
-        return (
-            self.step_s and sum(tokens for tokens, _ in self._intervals) / len(self._intervals) / self.step_s
-        )
+        step_s = self.step_s
+        return step_s and fmean(interval.tokens for interval in self._typical_intervals) / step_s
 
     @property
     def active_at(self) -> float:
@@ -147,6 +180,14 @@ class ClusterTail:
                 )
                 pieces.append(piece)
         return Listing(cluster=name, location=str(self.directory), pieces=tuple(pieces[-2:]))
+
+
+def leave_out_slowed_steps(logs: Collection[ClusterTail]) -> None:
+    """Exclude from each cluster's speeds the steps in which any of them was compiling or tracing."""
+    events = (event for log in logs for event in log.events)
+    slowed = {slowed_steps(event.get("kind"), int(event["step"]), event.get("fields")) for event in events}
+    for log in logs:
+        log.slowed = list(filter(None, slowed))
 
 
 def _read(directory: Path, file: str) -> list[Row]:

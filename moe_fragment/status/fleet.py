@@ -29,7 +29,7 @@ from moe_fragment.run_directory import (
 from moe_fragment.schema import load_json, load_yaml
 from moe_fragment.settings.spelling import to_standard
 from moe_fragment.status.backups import describe_backups
-from moe_fragment.status.cluster import ClusterTail
+from moe_fragment.status.cluster import ClusterTail, leave_out_slowed_steps
 from moe_fragment.status.cost import estimate_cost
 from moe_fragment.status.health import describe_health
 from moe_fragment.status.samples import latest_samples
@@ -51,7 +51,9 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     * `sources`: the latest validation loss of each corpus. `mfu`: the fleet's recent value, from 0 to 1.
     * `experts`: their `total` in all layers, and how many were `dead` or `overloaded` in the last 20 steps.
     * `step_time`: by cluster, the mean `step_s` of its last `steps`, the seconds of its `parts` (see
-      `observe.step_time`), and the further `between_steps_s` for logging, evaluations and saves.
+      `observe.step_time`), and the further `between_steps_s` for logging, evaluations and saves. Like the other
+      speeds, it leaves out steps that compiled or were traced.
+    * `compiling`: the clusters that are compiling in the current step.
     * `backups`: by cluster, the `step`, `holder`, `holder_absent`, `age_s` and `steps_behind` of its newest expert
       backup, or None if it needs one and has none.
     * `cost_left`: the `usd` that the present clusters cost until the end, as `rent_usd` and `traffic_usd`. The rent of
@@ -84,6 +86,7 @@ def describe_source(source: Source) -> dict[str, Any]:
         if not is_remote and lock_holder(Path(source.location)) is not None:
             return _EMPTY | {"run": source.name, "location": source.location, "state": "starting"}
         raise RunLogError(f"{source.location}: holds no run log; the run has not started, or is elsewhere")
+    leave_out_slowed_steps(logs.values())
     now = time.time()
     newest = max(logs.values(), key=lambda log: (log.last.get("time", 0), log.active_at))
     schema, recipe = Schema.read(newest.directory), _recipe(newest.directory)
@@ -181,6 +184,7 @@ def describe_source(source: Source) -> dict[str, Any]:
         and {"samples": untrained["fields"].get("samples"), "message": untrained["message"]},
         **checkpoints,
         **describe_health(present, evaluated[max(evaluated)] if evaluated else {}),
+        "compiling": [name for name, log in logs.items() if states[name] == "training" and log.is_compiling],
         "backups": backups,
         "remote_storage": remote,
         "clusters": [describe(name) for name in schema.clusters],
@@ -200,6 +204,7 @@ _EMPTY: dict[str, Any] = {
     "mfu": None,
     "sources": {},
     "step_time": {},
+    "compiling": [],
     "backups": {},
     "early_stop": None,
     "evaluations": [],

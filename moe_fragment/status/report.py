@@ -18,6 +18,7 @@ _KEYS = (
     "experts",
     "mfu",
     "step_time",
+    "compiling",
     "time_left_s",
     "cost_left",
     "backups",

@@ -21,6 +21,7 @@ def describe_step_time(log: ClusterTail) -> dict[str, Any] | None:
     ]
     started = [times for times in timed if times["step"] > log.resumed_step] or timed
     rows = started[-max(1, len(started) - _SLOW_FIRST_STEPS) :]
+    rows = [row for row in rows if not log.is_slowed(int(row["step"]))] or rows
     if not rows:
         return None
     totals: Counter[str] = Counter()

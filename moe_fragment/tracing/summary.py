@@ -19,6 +19,7 @@ from moe_fragment.units import from_microseconds
 _DEVICE_CATEGORIES = ("kernel", "gpu_memcpy", "gpu_memset")
 _OPERATOR = "cpu_op"
 _RANGE = "user_annotation"
+_COMPILED_GRAPH = "## Call CompiledFxGraph"
 _CATEGORIES = {*_DEVICE_CATEGORIES, _OPERATOR, _RANGE}
 _TOP = 10
 
@@ -126,9 +127,13 @@ def _covered_s(events: Iterable[_Event]) -> float:
 
 
 def _self_times(events: Sequence[_Event]) -> Iterator[tuple[str, float]]:
-    """Yield each operator's name, and its time outside the operators and ranges that it encloses, such as waits."""
+    """Yield each operator's name, and its time outside the operators and ranges that it encloses, such as waits.
+
+    A compiled graph is named after the innermost range around it, which is its region or the phase of the step.
+    """
     ordered = sorted(events, key=lambda event: (event.start_s, -event.duration_s))
     self_s = [event.duration_s for event in ordered]
+    names = [event.name for event in ordered]
     stacks: dict[int | str, list[int]] = defaultdict(list)
     for index, event in enumerate(ordered):
         stack = stacks[event.thread]
@@ -137,7 +142,10 @@ def _self_times(events: Sequence[_Event]) -> Iterator[tuple[str, float]]:
             stack.pop()
         if stack:
             self_s[stack[-1]] -= event.duration_s
+        if event.name.startswith(_COMPILED_GRAPH):
+            ranges = (ordered[outer].name for outer in reversed(stack) if ordered[outer].category == _RANGE)
+            names[index] = f"compiled kernels of {next(ranges, 'another thread')}"
         stack.append(index)
-    for event, seconds in zip(ordered, self_s, strict=True):
+    for event, name, seconds in zip(ordered, names, self_s, strict=True):
         if event.category == _OPERATOR:
-            yield event.name, max(0.0, seconds)
+            yield name, max(0.0, seconds)

@@ -68,7 +68,7 @@ def test_nothing_is_compiled_after_the_warm_up():
         assert_eager_gradients(scaled_sine, inputs(9))
     assert compiler.report.graphs == {"scaled sine": 1}
     assert (compiler.report.compiled_calls, compiler.report.eager_calls.total()) == (2, 1)
-    assert compiler.missed_calls == 1
+    assert compiler.missed_calls.total() == 1
 
 
 @pytest.mark.parametrize("change", ["dtype", "grad mode", "autocast", "reset"])

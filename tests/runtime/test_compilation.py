@@ -3,9 +3,11 @@
 from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
+import pytest
 import torch
 
-from moe_fragment.runtime.compilation import REVIEW_STEPS, WARM_UP_STEPS, Compilation
+from moe_fragment.observe.slowed_steps import WARM_UP_STEPS
+from moe_fragment.runtime.compilation import REVIEW_STEPS, Compilation
 from tests.compilation.test_compiler import inputs, scaled_sine
 
 
@@ -19,7 +21,9 @@ def test_only_calls_that_keep_missing_their_graphs_are_compiled_later(monkeypatc
         busy=lambda *_, **__: nullcontext(),
     )
     announced = []
-    hooks = SimpleNamespace(log_event=lambda *_, graphs, **__: announced.append(graphs))
+    hooks = SimpleNamespace(
+        log_event=lambda kind, message, **fields: announced.append((kind, message, fields))
+    )
     with closing(Compilation(torch.nn.Identity(), fabric, hooks, 1.0)) as compilation:
         compilation.compiler._backend = "eager"
 
@@ -30,6 +34,10 @@ def test_only_calls_that_keep_missing_their_graphs_are_compiled_later(monkeypatc
 
         train([4] * WARM_UP_STEPS)
         train([4, 6] * REVIEW_STEPS)
-        assert announced == [1]
+        assert [kind for kind, _, _ in announced] == ["compiled"]
         train([6] * (REVIEW_STEPS + WARM_UP_STEPS))
-    assert announced == [1, 2]
+    (_, _, first), (kind, message, _), (_, _, second) = announced
+    assert kind == "compiling"
+    assert message.endswith(f"no graph has fitted {REVIEW_STEPS} recent calls of {scaled_sine.name}")
+    assert (first["graphs"], second["graphs"]) == (1, 1)
+    assert first["seconds"] + second["seconds"] == pytest.approx(compilation.compiler.report.seconds)

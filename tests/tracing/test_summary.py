@@ -74,6 +74,24 @@ def test_operators_exclude_their_children_and_waits(tmp_path: Path) -> None:
     assert summary.busy_s == pytest.approx(0.045)
 
 
+def test_compiled_graphs_are_named_after_their_region_or_phase(tmp_path: Path) -> None:
+    summary = summarize_trace(
+        write(
+            tmp_path / "trace.json.gz",
+            event("user_annotation", "optimizer", 0, 50),
+            event("user_annotation", "Muon iteration", 0, 40),
+            event("cpu_op", "## Call CompiledFxGraph flns36u5 ##", 0, 30),
+            event("user_annotation", "backward", 50, 100),
+            event("cpu_op", "## Call CompiledFxGraph fa7xk2 ##", 50, 60),
+            event("cpu_op", "## Call CompiledFxGraph f3qzw9 ##", 60, 70),
+        )
+    )
+    assert [(total.name, total.calls) for total in summary.top] == [
+        ("compiled kernels of Muon iteration", 1),
+        ("compiled kernels of backward", 2),
+    ]
+
+
 def test_damaged_and_empty_traces_are_errors(tmp_path: Path) -> None:
     path = write(tmp_path / "trace.json.gz")
     with pytest.raises(TraceError, match="holds no operators"):

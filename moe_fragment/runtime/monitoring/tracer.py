@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.observe.layout import TRACED
-from moe_fragment.runtime.compilation import WARM_UP_STEPS
+from moe_fragment.observe.slowed_steps import WARM_UP_STEPS
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.monitoring.trace_recording import TraceRecording

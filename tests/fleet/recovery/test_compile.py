@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from moe_fragment.observe import RunLog
-from moe_fragment.runtime.compilation import WARM_UP_STEPS
+from moe_fragment.observe.slowed_steps import WARM_UP_STEPS
 from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.harness import topology_of
 from tests.fleet.launch.test_launch import write
