@@ -50,7 +50,7 @@ class Site:
     def __init__(self, model: Any, train: TrainConfig, *, quantizes: bool = False) -> None:
         self.model = model
         self._quantizes = quantizes
-        self._train = train
+        self.train = train
         unused = cast(Any, None)
         whole = Fragmented(placement=unused, cluster=0, layers=expert_layers(model), statistics=unused)
         self.matrices = find_muon_matrices(model, whole)
@@ -63,12 +63,18 @@ class Site:
         ]
         self._optimizer = MuonAdamW(groups, momentum=train.muon_momentum, betas=train.betas, eps=train.eps)
 
+    def branch(self, train: TrainConfig) -> Site:
+        """Return a copy of the model and the optimizer that continues with the learning rates of `train`."""
+        site = Site(copy.deepcopy(self.model), train, quantizes=self._quantizes)
+        site._optimizer.load_state_dict(copy.deepcopy(self._optimizer.state_dict()))
+        return site
+
     def backward(self, batch: Any) -> tuple[float, float]:
         """Compute the clipped gradients of the batch's mean loss. Return that loss, and the norm before clipping."""
         self.model.zero_grad()
         losses = micro_batch_losses(self.model, batch)
         (losses.total / losses.tokens).backward()
-        norm = torch.nn.utils.clip_grad_norm_(self.model.parameters(), self._train.max_grad_norm)
+        norm = torch.nn.utils.clip_grad_norm_(self.model.parameters(), self.train.max_grad_norm)
         return float(losses.cross_entropy.detach()) / losses.tokens, float(norm)
 
     def swap_gradients(self, others: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
@@ -88,7 +94,7 @@ class Site:
         dtype = torch.bfloat16 if self._quantizes else torch.float32
         replace_with_updates(views, dtype, reproducible=self._quantizes)
         for group in self._optimizer.param_groups:
-            group["lr"] = learning_rate(self._train, step)
+            group["lr"] = learning_rate(self.train, step)
         self._optimizer.step()
         if self.model.config.router_bias:
             update_router_bias(self.model, router_load(self.model))

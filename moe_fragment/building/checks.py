@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import accumulate
 from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.pipeline.stages import pipeline_layers
+from moe_fragment.backends.deepspeed.pipeline.stages import layers_inside_shortcuts, pipeline_layers
 from moe_fragment.backends.deepspeed.tensor_parallel.plan import check_splittable
 from moe_fragment.backends.expert_kernel import check_kernel
 from moe_fragment.building.base_model import check_same_base, check_same_vocabulary, open_base
@@ -137,4 +138,16 @@ def _check_cross_cluster_pipeline(model: Any, config: FleetConfig, topology: Top
     if (stages := sum(map(config.stages_of, topology.names))) > layers:
         raise ConfigError(
             f"cross_cluster_pipeline: {stages} stages exceed the model's {layers} decoder layers; use fewer stages"
+        )
+    inside = layers_inside_shortcuts(model)
+    if stages > layers - len(inside):
+        raise ConfigError(
+            "cross_cluster_pipeline: the layers that a shortcut bypasses (moe_shortcut) must share a stage, which "
+            f"allows at most {layers - len(inside)} stages, got {stages}"
+        )
+    given_counts = [(config.given_layers or {}).get(name, 0) for name in topology.names]
+    if cuts := inside.intersection(accumulate(given_counts)):
+        raise ConfigError(
+            f"cross_cluster_pipeline.layers: a cluster would start at layer {min(cuts)}, inside the shortcut of an "
+            "MoE layer (moe_shortcut); let the previous cluster end after an MoE layer"
         )

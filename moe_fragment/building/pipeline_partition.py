@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import math
 import operator
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import accumulate, pairwise
 from pathlib import Path
@@ -26,6 +26,7 @@ from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import (
     to_pipeline_layers,
 )
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost, measure_costs
+from moe_fragment.backends.deepspeed.pipeline.stages import layers_inside_shortcuts
 from moe_fragment.checkpoint.format import Manifest
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.models.materialize import Weights
@@ -87,6 +88,7 @@ def agree_on_partition(
         profiles,
         config,
         layers=len(model.base_model.layers),
+        forbidden=layers_inside_shortcuts(model),
         hidden_size=text.hidden_size,
         sequence_length=sequence_length,
     )
@@ -133,11 +135,15 @@ def choose_partition(
     config: FleetConfig,
     *,
     layers: int,
+    forbidden: Collection[int] = (),
     hidden_size: int,
     sequence_length: int,
 ) -> tuple[ClusterPartition, str]:
-    """Partition `layers` decoder layers over the profiled clusters. Also return a warning if memory may not suffice."""
-    search = _Search(profiles, config, layers)
+    """Partition `layers` decoder layers over the profiled clusters. Also return a warning if memory may not suffice.
+
+    No stage starts at a layer in `forbidden`.
+    """
+    search = _Search(profiles, config, layers, forbidden)
     warmups = [config.mode.warmup_micro_batches or 0] * (len(profiles) - 1)
     if not profiles[0].costs_N:
         return search.partition(search.fixed or search.by_ranks(), warmups), ""
@@ -167,7 +173,10 @@ def choose_partition(
 class _Search:
     """Searches for the best split of decoder layers over clusters. A split is a list of layer boundaries."""
 
-    def __init__(self, profiles: Sequence[ClusterProfile], config: FleetConfig, layers: int) -> None:
+    def __init__(
+        self, profiles: Sequence[ClusterProfile], config: FleetConfig, layers: int, forbidden: Collection[int]
+    ) -> None:
+        self._forbidden = forbidden
         self._profiles, self._layers, self._micro_batches = (
             profiles,
             layers,
@@ -249,10 +258,15 @@ class _Search:
     def _best(self, cost: Callable[[int, int, int], float]) -> tuple[float, list[int]]:
         if self.fixed is not None:
             return max(cost(at, *held) for at, held in enumerate(pairwise(self.fixed))), self.fixed
+
+        def has_room(at: int, low: int, high: int) -> bool:
+            return sum(layer not in self._forbidden for layer in range(low, high)) >= self._stages_C[at]
+
         return minimax_partition(
             self._layers,
             len(self._profiles),
-            lambda at, low, high: cost(at, low, high) if high - low >= self._stages_C[at] else math.inf,
+            lambda at, low, high: cost(at, low, high) if has_room(at, low, high) else math.inf,
+            self._forbidden,
         )
 
 

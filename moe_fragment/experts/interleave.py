@@ -1,8 +1,9 @@
-"""Micro-batch interleaving: one part of a micro-batch computes while another part's tokens are in transit.
+"""Lets other computation run while a forward pass waits for tokens in transit.
 
-Each part runs its forward in a greenlet of the same thread and yields wherever it would wait for another cluster.
-All ranks yield at the same points, so exchanges have the same order everywhere. Autograd runs a thread's nodes in
-reverse order of creation, so backward is interleaved too.
+That computation is another part of the micro-batch (`run_interleaved`), or the layers that shortcut experts bypass
+(`in_background`). The waiting code runs in a greenlet of the same thread, and yields wherever it would wait for another
+cluster. All ranks yield at the same points, so exchanges have the same order everywhere. Autograd runs a thread's nodes
+in reverse order of creation, so backward is interleaved too.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from functools import partial
 
+import torch
 from greenlet import greenlet
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
@@ -35,21 +37,75 @@ class _Scheduler:
     modes: int
     hooks: int
 
+    @staticmethod
+    def here() -> _Scheduler:
+        """Return a scheduler for passes that the calling code starts."""
+        return _Scheduler(greenlet.getcurrent(), len(_get_current_dispatch_mode_stack()), count_hooks())
+
+    def switch(self) -> None:
+        """Pause the calling pass until this scheduler resumes it."""
+        with _suspend_checkpointing(self):
+            self.greenlet.switch()
+
 
 _scheduler: ContextVar[_Scheduler | None] = ContextVar("scheduler", default=None)
+"""The scheduler of the current part of a micro-batch."""
+_foreground: ContextVar[_Scheduler | None] = ContextVar("foreground", default=None)
+"""The caller of `in_background`, while its work runs."""
 
 
 def yield_control() -> None:
     """Pause the current forward pass so that other work can run while its tokens are in transit.
 
-    The other work is an overlapped backward pass, or the forward pass of another slice of the micro-batch. Control
-    returns when that work has to wait too.
+    The other work is the layers that a shortcut bypasses, an overlapped backward pass, or the forward pass of another
+    slice of the micro-batch. Control returns when that work has to wait too.
     """
+    if (foreground := _foreground.get()) is not None:
+        # Reentrant checkpointing disables gradients for the whole thread, which must not reach the other layers.
+        if torch.is_grad_enabled():
+            foreground.switch()
+        return
     if (overlap := current_overlap.get()) is not None:
         overlap.yield_to_backward()
     if (scheduler := _scheduler.get()) is not None:
-        with _suspend_checkpointing(scheduler):
-            scheduler.greenlet.switch()
+        scheduler.switch()
+
+
+class BackgroundWork[T]:
+    """A function that pauses whenever it calls `yield_control`."""
+
+    def __init__(self, work: Callable[[], T]) -> None:
+        self._results: list[T] = []
+        self._greenlet = greenlet(lambda: self._results.append(work()))
+        self._greenlet.gr_context = copy_context()
+        self._greenlet.gr_context.run(_foreground.set, _Scheduler.here())
+        self._greenlet.switch()
+
+    def resume(self) -> None:
+        """Run the function up to its next pause, unless it has ended."""
+        if not self._greenlet.dead:
+            yield_control()  # The function is about to wait, so the other passes take their turns first.
+            self._greenlet.switch()
+
+    def result(self) -> T:
+        """Run the function to its end, and return its result."""
+        while not self._greenlet.dead:
+            self.resume()
+        return self._results.pop()
+
+    def cancel(self) -> None:
+        """Unwind the function if it has not ended."""
+        self._greenlet.throw()
+
+
+@contextmanager
+def in_background[T](work: Callable[[], T]) -> Iterator[BackgroundWork[T]]:
+    """Run `work` until it first calls `yield_control`. The block continues it, and runs while it is paused."""
+    background = BackgroundWork(work)
+    try:
+        yield background
+    finally:
+        background.cancel()
 
 
 def run_interleaved[T](parts: Sequence[Callable[[], T]], on_switch: Callable[[int], None]) -> list[T]:
@@ -63,7 +119,7 @@ def run_interleaved[T](parts: Sequence[Callable[[], T]], on_switch: Callable[[in
         on_switch(0)
         return [parts[0]()]
     results: dict[int, T] = {}
-    scheduler = _Scheduler(greenlet.getcurrent(), len(_get_current_dispatch_mode_stack()), count_hooks())
+    scheduler = _Scheduler.here()
 
     def run(index: int) -> None:
         _scheduler.set(scheduler)

@@ -2,13 +2,14 @@
 
 It is a Qwen3-MoE style decoder with configurable routing: softmax or sigmoid scores, shared experts, a per-layer
 load-balancing loss, z-loss and an auxiliary-loss-free bias. To reduce token traffic, its routed experts can be limited
-to some layers and to a latent width.
+to some layers and to a latent width. To hide that traffic, they can read the residual stream early.
 
 Exports include a copy of this file, so it must not import moe_fragment.
 """
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any, ClassVar
 
 from huggingface_hub.dataclasses import strict
@@ -74,6 +75,10 @@ class FragmentMoeConfig(PreTrainedConfig):
         moe_latent_size: width of the vectors that routed experts receive and return (LatentMoE, arXiv 2601.18089).
             A token is projected to this width and RMS-normalised before dispatch, and projected back afterwards.
             The router and the shared experts see the full width. None means `hidden_size`, without projections.
+        moe_shortcut: number of layers that the routed experts bypass (ScMoE, arXiv 2404.05019). With n > 0, the
+            router and the routed experts of layer i read the RMS-normalised input of layer i - n + 1, and their
+            output is added after layer i. Those n layers compute while tokens are in transit. The shared experts
+            stay in layer i. Shortcuts cannot overlap, so n is at most the distance between MoE layers.
 
     Layers with routed experts (a layer must meet all three conditions; the others have a dense MLP):
         first_k_dense: the layer is not among this many leading layers.
@@ -116,6 +121,7 @@ class FragmentMoeConfig(PreTrainedConfig):
     num_experts_per_tok: int = 2
     num_shared_experts: int = 0
     moe_latent_size: int | None = None
+    moe_shortcut: int = 0
     first_k_dense: int = 0
     decoder_sparse_step: int = 1
     mlp_only_layers: list[int] | None = None
@@ -157,12 +163,18 @@ class FragmentMoeConfig(PreTrainedConfig):
         dense = {*range(self.first_k_dense), *(self.mlp_only_layers or ())}
         return [index for index in range(step - 1, self.num_hidden_layers, step) if index not in dense]
 
+    @property
+    def shortcuts(self) -> list[range]:
+        """For each MoE layer with a shortcut, the indices of the layers that its routed experts bypass."""
+        ends = [index + 1 for index in self.moe_layers] if self.moe_shortcut else []
+        return [range(end - self.moe_shortcut, end) for end in ends]
+
     def _check_types(self) -> None:
         for name in _SIZES:
             value = getattr(self, name)
             if name not in _OPTIONAL_SIZES or value is not None:
                 _require(type(value) is int and value >= 1, name, f"must be an integer >= 1, got {value!r}")
-        for name in ("num_shared_experts", "first_k_dense"):
+        for name in ("num_shared_experts", "first_k_dense", "moe_shortcut"):
             value = getattr(self, name)
             _require(type(value) is int and value >= 0, name, f"must be an integer >= 0, got {value!r}")
         for name in _RATES:
@@ -182,6 +194,7 @@ class FragmentMoeConfig(PreTrainedConfig):
             f"{self.num_key_value_heads} does not divide num_attention_heads {self.num_attention_heads}",
         )
         self._check_layers()
+        self._check_shortcut()
         _require(
             self.moe_latent_size is None or self.moe_latent_size < self.hidden_size,
             "moe_latent_size",
@@ -225,6 +238,20 @@ class FragmentMoeConfig(PreTrainedConfig):
             "mlp_only_layers" if dense else "decoder_sparse_step",
             f"none of the {layers} layers has routed experts with first_k_dense {self.first_k_dense}, "
             f"decoder_sparse_step {self.decoder_sparse_step} and mlp_only_layers {dense}",
+        )
+
+    def _check_shortcut(self) -> None:
+        longest = min(later - earlier for earlier, later in pairwise([-1, *self.moe_layers]))
+        _require(
+            self.moe_shortcut <= longest,
+            "moe_shortcut",
+            f"must be at most {longest} with routed experts in layers {self.moe_layers}, got {self.moe_shortcut}; "
+            "a shortcut cannot start before the previous MoE layer has ended, or before the first layer",
+        )
+        _require(
+            self.moe_shortcut == 0 or self.num_shared_experts > 0,
+            "moe_shortcut",
+            "needs num_shared_experts above 0, because an MoE layer would otherwise have no MLP of its own",
         )
 
     def _check_groups(self) -> None:

@@ -47,9 +47,9 @@ class FragmentMoeRMSNorm(nn.Module):
 
     recomputes_cheap_operations = False
 
-    def __init__(self, width: int, eps: float) -> None:
+    def __init__(self, width: int, eps: float, *, has_weight: bool = True) -> None:
         super().__init__()
-        self.weight = nn.Parameter(torch.ones(width))
+        self.weight = nn.Parameter(torch.ones(width)) if has_weight else None
         self.eps = eps
 
     def forward(self, x: Tensor) -> Tensor:
@@ -60,10 +60,10 @@ class FragmentMoeRMSNorm(nn.Module):
 
 
 @region("RMSNorm", needs_grad=True, x_TD=[0])
-def _rms_norm(x_TD: Tensor, weight_D: Tensor, eps: float) -> Tensor:
+def _rms_norm(x_TD: Tensor, weight_D: Tensor | None, eps: float) -> Tensor:
     exact_TD = x_TD.to(torch.promote_types(x_TD.dtype, torch.float32))
     normed_TD = exact_TD * torch.rsqrt(exact_TD.pow(2).mean(-1, keepdim=True) + eps)
-    return weight_D * normed_TD.to(x_TD.dtype)
+    return normed_TD.to(x_TD.dtype) if weight_D is None else weight_D * normed_TD.to(x_TD.dtype)
 
 
 class FragmentMoeRotaryEmbedding(ExactBuffers, Qwen3MoeRotaryEmbedding):
@@ -210,6 +210,8 @@ class FragmentMoeBlock(nn.Module):
             self.fc1_latent_proj = nn.Linear(config.hidden_size, self.latent_size, bias=False)
             self.latent_norm = FragmentMoeRMSNorm(self.latent_size, config.rms_norm_eps)
             self.fc2_latent_proj = nn.Linear(self.latent_size, config.hidden_size, bias=False)
+        if config.moe_shortcut:  # Only linear maps follow this norm, so it needs no weight.
+            self.shortcut_norm = FragmentMoeRMSNorm(config.hidden_size, config.rms_norm_eps, has_weight=False)
 
     def forward(
         self,
@@ -225,11 +227,15 @@ class FragmentMoeBlock(nn.Module):
             with_aux: Whether to compute the auxiliary loss.
             count_load: Whether to update the router's `tokens_per_expert`.
         """
-        excluded_E = self.gate.preferences(hidden_BSD.device).excluded_E
-        routing = self.prepare(hidden_BSD, self.gate(hidden_BSD), token_mask, excluded_E, with_aux)
+        routing = self.route(hidden_BSD, token_mask, with_aux)
         if count_load:
             self.gate.count(routing.index_TK, token_mask)
         return self.mix(hidden_BSD, routing, self.shared_experts), routing.aux_loss
+
+    def route(self, hidden_BSD: Tensor, token_mask: Tensor | None, with_aux: bool) -> Routing:
+        """Call the router and `prepare`."""
+        excluded_E = self.gate.preferences(hidden_BSD.device).excluded_E
+        return self.prepare(hidden_BSD, self.gate(hidden_BSD), token_mask, excluded_E, with_aux)
 
     def prepare(
         self,
@@ -263,13 +269,19 @@ class FragmentMoeBlock(nn.Module):
             return (self._routed(hidden_TD, routing) + shared_output()).view_as(hidden_BSD)
 
     def _routed(self, hidden_TD: Tensor, routing: Routing) -> Tensor:
+        return self.widen(self.run_experts(hidden_TD, routing))
+
+    def run_experts(self, hidden_TD: Tensor, routing: Routing) -> Tensor:
+        """Return the weighted sum of the routed experts' outputs, at the latent width if there is one."""
         index_TK = replay_choice(routing.index_TK)  # The router reads this record in a recomputation.
-        routed_TD: Tensor
-        if routing.latent_TL is None:
-            routed_TD = self.experts(hidden_TD, index_TK, routing.weights_TK)
-        else:
-            routed_TD = self.fc2_latent_proj(self.experts(routing.latent_TL, index_TK, routing.weights_TK))
-        return routed_TD
+        input_TL = hidden_TD if routing.latent_TL is None else routing.latent_TL
+        output_TL: Tensor = self.experts(input_TL, index_TK, routing.weights_TK)
+        return output_TL
+
+    def widen(self, output_TL: Tensor) -> Tensor:
+        """Project the result of `run_experts` to the model's width."""
+        output_TD: Tensor = output_TL if self.latent_size is None else self.fc2_latent_proj(output_TL)
+        return output_TD
 
 
 @region("router losses", needs_grad=True, logits_TE=[0], index_BSK=[0, 1], mask_BS=[0, 1])

@@ -24,6 +24,7 @@ from transformers.utils.deprecation import deprecate_kwarg
 from transformers.utils.generic import can_return_tuple, merge_with_config_defaults
 from transformers.utils.output_capturing import OutputRecorder, capture_outputs
 
+from moe_fragment.experts import IMPLEMENTATION
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.decoder_layer import FragmentMoeDecoderLayer
 from moe_fragment.models.layers import (
@@ -33,6 +34,7 @@ from moe_fragment.models.layers import (
     FragmentMoeRotaryEmbedding,
 )
 from moe_fragment.models.router import FragmentMoeRouter
+from moe_fragment.models.shortcut import run_span, spans
 
 
 @dataclass
@@ -164,20 +166,24 @@ class FragmentMoeModel(FragmentMoePreTrainedModel):
         if token_mask is None and (with_aux or count_load):
             token_mask = _token_mask(attention_mask, length)
 
+        options = {
+            "attention_mask": causal_mask,
+            "position_embeddings": position_embeddings,
+            "position_ids": position_ids,
+            "cache": cache,
+            "use_cache": use_cache,
+            "token_mask": token_mask,
+            "with_aux": with_aux,
+            "count_load": count_load,
+            **kwargs,
+        }
+        # transformers records hidden states as the layers return them, so each must then include its experts.
+        recorded = kwargs.get("output_hidden_states", self.config.output_hidden_states)
+        records_layers = recorded is not None and recorded is not False
+        overlaps = count_load and self.config._experts_implementation == IMPLEMENTATION and not records_layers
         aux_losses = []
-        for layer in self.layers:
-            hidden_BSD, aux_loss = layer(
-                hidden_BSD,
-                attention_mask=causal_mask,
-                position_embeddings=position_embeddings,
-                position_ids=position_ids,
-                cache=cache,
-                use_cache=use_cache,
-                token_mask=token_mask,
-                with_aux=with_aux,
-                count_load=count_load,
-                **kwargs,
-            )
+        for span in spans(self.layers):
+            hidden_BSD, aux_loss = run_span(span, hidden_BSD, options, overlaps=overlaps)
             if aux_loss is not None:
                 aux_losses.append(aux_loss.to(hidden_BSD.device))
         terms = torch.stack(aux_losses) if aux_losses else None  # [layers, terms]

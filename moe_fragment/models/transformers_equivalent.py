@@ -7,7 +7,7 @@ z-loss or router bias update, which only affect training.
 In bf16, rounding may differ. FragmentMoe's routers and the built-in sigmoid routers compute in fp32, but built-in
 softmax routers compute logits in bf16, and Qwen's also round the routing weights to bf16.
 
-No built-in class combines latent experts with rotary attention.
+No built-in class combines latent experts with rotary attention, or has FragmentMoe's shortcuts.
 
 | router scoring | qk_norm | other conditions | built-in class |
 |---|---|---|---|
@@ -73,8 +73,7 @@ def transformers_equivalent(
     Raises:
         ValueError: If no built-in class is equivalent. The message names the incompatible fields.
     """
-    if config.moe_latent_size is not None:
-        _refuse(["moe_latent_size"])
+    _refuse([name for name in ("moe_latent_size", "moe_shortcut") if getattr(config, name)])
     if config.scoring == "softmax":
         return _softmax(config)
     has_leading_dense_layers = all(index < config.moe_layers[0] for index in _dense_layers(config))

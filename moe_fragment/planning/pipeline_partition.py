@@ -7,7 +7,7 @@ that ends in `_C` has one entry per cluster, in pipeline order.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 Cost = Callable[[int, int, int], float]
 """Maps (stage, first layer, end layer) to the cost of that stage."""
@@ -72,20 +72,25 @@ def step_s(
     return longest
 
 
-def minimax_partition(count: int, stages: int, cost: Cost) -> tuple[float, list[int]]:
+def minimax_partition(
+    count: int, stages: int, cost: Cost, forbidden: Collection[int] = ()
+) -> tuple[float, list[int]]:
     """Split `count` items into non-empty contiguous stages, minimizing the largest stage cost.
 
-    Returns that cost and the stage boundaries.
+    Returns that cost and the stage boundaries. No stage starts at an item in `forbidden`; at least `stages` other
+    items must remain.
     """
+    bounds_allowed = [bound for bound in range(count + 1) if bound not in forbidden]
     best: dict[int, tuple[float, list[int]]] = {0: (0.0, [0])}
     for stage in range(stages):
-        lowest = count if stage == stages - 1 else stage + 1
+        later_stages = stages - stage - 1
+        ends = bounds_allowed[stage + 1 : -later_stages] if later_stages else [count]
         best = {
             high: min(
                 (max(largest, cost(stage, low, high)), [*bounds, high])
                 for low, (largest, bounds) in best.items()
                 if low < high
             )
-            for high in range(lowest, count - (stages - stage - 1) + 1)
+            for high in ends
         }
     return best[count]

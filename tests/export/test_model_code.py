@@ -28,6 +28,13 @@ SETTINGS = [
         "router_bias": True,
         "tie_word_embeddings": True,
     },
+    {
+        "num_hidden_layers": 6,
+        "decoder_sparse_step": 3,
+        "moe_latent_size": 8,
+        "num_shared_experts": 1,
+        "moe_shortcut": 3,
+    },
 ]
 LOAD = """
 import sys

@@ -25,8 +25,9 @@ def build(kind: str, *, dtype: torch.dtype = torch.float32, **options: Any) -> A
 
     Args:
         kind: `qwen3`, `mixtral`, `phimoe`, `granite`, `glm4` (stock, balanced by selection biases), `nemotron`
-            (latent experts between other blocks), `fragment` (shared expert, sigmoid scores, router bias, z-loss) or
-            `latent` (`fragment` with latent experts in two of four layers).
+            (latent experts between other blocks), `fragment` (shared expert, sigmoid scores, router bias, z-loss),
+            `latent` (`fragment` with latent experts in two of four layers) or `shortcut` (`latent` whose experts
+            bypass two layers).
         dtype: the dtype of all parameters.
         options: configuration fields to change.
     """
@@ -122,6 +123,10 @@ def _latent(options: dict[str, Any]) -> Any:
     return _fragment({"num_hidden_layers": 4, "decoder_sparse_step": 2, "moe_latent_size": LATENT, **options})
 
 
+def _shortcut(options: dict[str, Any]) -> Any:
+    return _latent({"moe_shortcut": 2, **options})
+
+
 def _nemotron(options: dict[str, Any]) -> Any:
     from transformers import NemotronHConfig, NemotronHForCausalLM
 
@@ -151,6 +156,7 @@ _CLASSES = {
     "glm4": _glm4,
     "fragment": _fragment,
     "latent": _latent,
+    "shortcut": _shortcut,
     "nemotron": _nemotron,
 }
 

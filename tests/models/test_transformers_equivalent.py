@@ -157,6 +157,7 @@ REFUSED = [
     ({"scoring": "sigmoid", "qk_norm": False, "attention_bias": True}, "attention_bias with scoring sigmoid"),
     ({"scoring": "sigmoid", "num_experts": 1, "num_experts_per_tok": 1}, "num_experts below 2"),
     ({"moe_latent_size": 8}, "moe_latent_size"),
+    ({"scoring": "sigmoid", "num_shared_experts": 1, "moe_shortcut": 1}, "moe_shortcut"),
     ({"scoring": "sigmoid", "mlp_only_layers": [1], "qk_norm": False}, "no qk_norm with scoring sigmoid"),
     ({"scoring": "sigmoid", "mlp_only_layers": [1], "norm_topk_prob": False}, "no norm_topk_prob with"),
     ({"scoring": "sigmoid", "mlp_only_layers": [1], "n_group": 2}, "n_group above 1 with scoring sigmoid"),

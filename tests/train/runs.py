@@ -52,6 +52,10 @@ MODELS["latent"] = {
     "config": MODELS["fragment"]["config"]
     | {"num_hidden_layers": 4, "decoder_sparse_step": 2, "moe_latent_size": 8},
 }
+MODELS["shortcut"] = {
+    "architecture": "moe_fragment",
+    "config": MODELS["latent"]["config"] | {"moe_shortcut": 2},
+}
 EVERYWHERE: dict[str, dict[str, Any]] = {
     "placement": {"policy": "replicated", "table": None},
     "experts": {"exchange": "local"},

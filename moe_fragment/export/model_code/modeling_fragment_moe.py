@@ -9,7 +9,8 @@ Shapes: `T` tokens, `E` experts, `K` experts per token, `G` groups of experts, `
 from __future__ import annotations
 
 import copy
-from typing import ClassVar
+import functools
+from typing import Any, ClassVar
 
 import torch
 import torch.nn.functional as F
@@ -72,7 +73,15 @@ class FragmentMoeBlock(nn.Module):
             self.fc2_latent_proj = nn.Linear(config.moe_latent_size, config.hidden_size, bias=False)
 
     def forward(self, hidden_states: Tensor) -> Tensor:
-        """Return the sum of the routed and the shared experts' outputs."""
+        """Return the sum of the routed and the shared experts' outputs. With a shortcut, return only the latter."""
+        if self.config.moe_shortcut:
+            shared: Tensor = self.shared_experts(hidden_states)
+            return shared
+        output = self.routed(hidden_states)
+        return output + self.shared_experts(hidden_states) if self.config.num_shared_experts else output
+
+    def routed(self, hidden_states: Tensor) -> Tensor:
+        """Return the routed experts' output."""
         tokens = hidden_states.reshape(-1, hidden_states.shape[-1])
         _, weights_TK, index_TK = self.gate(tokens)
         if self.config.moe_latent_size:
@@ -81,13 +90,48 @@ class FragmentMoeBlock(nn.Module):
         else:
             routed = self.experts(tokens, index_TK, weights_TK)
         output: Tensor = routed.view_as(hidden_states)
-        return output + self.shared_experts(hidden_states) if self.config.num_shared_experts else output
+        return output
+
+
+class FragmentMoeDecoderLayer(qwen3.Qwen3MoeDecoderLayer):
+    """A Qwen3-MoE layer whose routed experts may read the input of an earlier layer."""
+
+    def __init__(self, config: FragmentMoeConfig, layer_idx: int) -> None:
+        dense = copy.copy(config)
+        dense.mlp_only_layers = list(range(config.num_hidden_layers))
+        super().__init__(dense, layer_idx)
+        self.self_attn.config = config  # selects the attention implementation
+        if not config.qk_norm:
+            self.self_attn.q_norm = nn.Identity()
+            self.self_attn.k_norm = nn.Identity()
+        if layer_idx in config.moe_layers:
+            self.mlp = FragmentMoeBlock(config)
+        self.eps = config.rms_norm_eps
+        self.starts_shortcut = any(layer_idx == layers[0] for layers in config.shortcuts)
+        self.ends_shortcut = any(layer_idx == layers[-1] for layers in config.shortcuts)
+
+    def __call__(self, hidden_states: Tensor, *, shortcut_inputs: list[Tensor], **kwargs: Any) -> Any:
+        """Pass a shortcut's input from its first layer to its last, outside of activation checkpointing."""
+        if self.starts_shortcut:
+            shortcut_inputs.append(hidden_states)
+        early = (shortcut_inputs.pop(),) if self.ends_shortcut else ()
+        return super().__call__(hidden_states, *early, **kwargs)
+
+    def forward(self, hidden_states: Tensor, early_states: Tensor | None = None, **kwargs: Any) -> Tensor:
+        """Return the layer's output. `early_states` is the residual stream at the start of its shortcut."""
+        output: Tensor = super().forward(hidden_states, **kwargs)
+        if early_states is None:
+            return output
+        exact = early_states.float()
+        normed = exact * torch.rsqrt(exact.pow(2).mean(-1, keepdim=True) + self.eps)
+        return output + self.mlp.routed(normed.to(early_states.dtype))
 
 
 class FragmentMoePreTrainedModel(qwen3.Qwen3MoePreTrainedModel):
     """The settings that both model classes share."""
 
     config_class = FragmentMoeConfig
+    _no_split_modules: ClassVar = ["FragmentMoeDecoderLayer"]
     _keep_in_fp32_modules_strict: ClassVar = ["e_score_correction_bias"]
 
     @classmethod
@@ -101,23 +145,19 @@ class FragmentMoeModel(FragmentMoePreTrainedModel, qwen3.Qwen3MoeModel):
     def __init__(self, config: FragmentMoeConfig) -> None:
         qwen3.Qwen3MoePreTrainedModel.__init__(self, config)
         config.sliding_window = None
-        dense = copy.copy(config)
-        dense.mlp_only_layers = list(range(config.num_hidden_layers))
         self.embed_tokens = nn.Embedding(config.vocab_size, config.hidden_size, config.pad_token_id)
-        self.layers = nn.ModuleList()
-        for index in range(config.num_hidden_layers):
-            layer = qwen3.Qwen3MoeDecoderLayer(dense, index)
-            layer.self_attn.config = config  # selects the attention implementation
-            if not config.qk_norm:
-                layer.self_attn.q_norm = nn.Identity()
-                layer.self_attn.k_norm = nn.Identity()
-            if index in config.moe_layers:
-                layer.mlp = FragmentMoeBlock(config)
-            self.layers.append(layer)
+        self.layers = nn.ModuleList(
+            FragmentMoeDecoderLayer(config, index) for index in range(config.num_hidden_layers)
+        )
         self.norm = qwen3.Qwen3MoeRMSNorm(config.hidden_size, config.rms_norm_eps)
         self.rotary_emb = qwen3.Qwen3MoeRotaryEmbedding(config)
         self.gradient_checkpointing = False
         self.post_init()
+
+    @functools.wraps(qwen3.Qwen3MoeModel.forward)
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Run Qwen3-MoE's forward pass, which hands unknown keywords to every layer."""
+        return super().forward(*args, shortcut_inputs=[], **kwargs)
 
 
 class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, qwen3.Qwen3MoeForCausalLM):

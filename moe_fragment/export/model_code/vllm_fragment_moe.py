@@ -58,6 +58,7 @@ class FragmentMoeBlock(nn.Module):
             nn.Parameter(torch.empty(config.num_experts, dtype=torch.float32)) if config.router_bias else None
         )
         self.gate.e_score_correction_bias = bias
+        self.has_shortcut = config.moe_shortcut > 0
         self.shared_experts = None
         if config.num_shared_experts:
             self.shared_experts = qwen3.Qwen3MoeMLP(
@@ -65,7 +66,7 @@ class FragmentMoeBlock(nn.Module):
                 intermediate_size=config.num_shared_experts * config.moe_intermediate_size,
                 hidden_act=config.hidden_act,
                 quant_config=quant_config,
-                reduce_results=False,
+                reduce_results=self.has_shortcut,
                 prefix=f"{prefix}.shared_experts",
             )
         self.is_latent = latent_size is not None
@@ -83,7 +84,7 @@ class FragmentMoeBlock(nn.Module):
             top_k=config.num_experts_per_tok,
             hidden_size=latent_size or width,
             intermediate_size=config.moe_intermediate_size,
-            shared_experts=self.shared_experts,
+            shared_experts=None if self.has_shortcut else self.shared_experts,
             scoring_func=config.scoring,
             renormalize=config.norm_topk_prob,
             e_score_correction_bias=bias,
@@ -102,7 +103,15 @@ class FragmentMoeBlock(nn.Module):
         )
 
     def forward(self, hidden_TD: Tensor) -> Tensor:
-        """Return the sum of the routed and the shared experts' outputs."""
+        """Return the sum of the routed and the shared experts' outputs. With a shortcut, return only the latter."""
+        if self.has_shortcut:
+            assert self.shared_experts is not None
+            shared_TD: Tensor = self.shared_experts(hidden_TD)
+            return shared_TD
+        return self.run_experts(hidden_TD)
+
+    def run_experts(self, hidden_TD: Tensor) -> Tensor:
+        """Run the router and the fused MoE layer, which includes the shared experts unless there is a shortcut."""
         logits_TE, _ = self.gate(hidden_TD)
         output_TD: Tensor = self.experts(hidden_states=hidden_TD, router_logits=logits_TE)
         return output_TD
@@ -126,7 +135,8 @@ class FragmentMoeDecoderLayer(qwen3.Qwen3MoeDecoderLayer):
             quant_config=vllm_config.quant_config,
             prefix=f"{prefix}.self_attn",
         )
-        if extract_layer_index(prefix) in config.moe_layers:
+        index = extract_layer_index(prefix)
+        if index in config.moe_layers:
             self.mlp = FragmentMoeBlock(vllm_config, f"{prefix}.mlp")
         else:
             self.mlp = qwen3.Qwen3MoeMLP(
@@ -138,6 +148,24 @@ class FragmentMoeDecoderLayer(qwen3.Qwen3MoeDecoderLayer):
             )
         self.input_layernorm = RMSNorm(config.hidden_size, eps=config.rms_norm_eps)
         self.post_attention_layernorm = RMSNorm(config.hidden_size, eps=config.rms_norm_eps)
+        self.is_bypassed = any(index in layers for layers in config.shortcuts)
+        self.starts_shortcut = any(index == layers[0] for layers in config.shortcuts)
+        self.ends_shortcut = any(index == layers[-1] for layers in config.shortcuts)
+        if self.starts_shortcut:
+            self.shortcut_norm = RMSNorm(config.hidden_size, eps=config.rms_norm_eps, has_weight=False)
+
+    def forward(self, positions: Tensor, hidden_TD: Tensor, residual: Any) -> Any:
+        """Return two summands of the residual stream. A shortcut pairs the second with the experts' input."""
+        if not self.is_bypassed:
+            return super().forward(positions, hidden_TD, residual)
+        if self.starts_shortcut:
+            early_TD = self.shortcut_norm(hidden_TD if residual is None else hidden_TD + residual)
+        else:
+            residual, early_TD = residual
+        hidden_TD, residual = super().forward(positions, hidden_TD, residual)
+        if self.ends_shortcut:
+            return hidden_TD + self.mlp.run_experts(early_TD), residual
+        return hidden_TD, (residual, early_TD)
 
 
 class FragmentMoeForCausalLM(nn.Module, SupportsPP):
@@ -161,6 +189,12 @@ class FragmentMoeForCausalLM(nn.Module, SupportsPP):
             prefix=maybe_prefix(prefix, "model"),
             decoder_layer_type=FragmentMoeDecoderLayer,
         )
+        for bound in (self.model.start_layer, self.model.end_layer):
+            if any(bound in layers[1:] for layers in config.shortcuts):
+                raise ValueError(
+                    f"a pipeline stage starts at layer {bound}, inside the shortcut of an MoE layer; set "
+                    "VLLM_PP_LAYER_PARTITION so that stages end after MoE layers"
+                )
         self.model.hf_to_vllm_mapper = self.model.hf_to_vllm_mapper | _SHARED_EXPERTS
         self.lm_head = PPMissingLayer()
         if get_pp_group().is_last_rank:

@@ -48,6 +48,8 @@ class Design:
     sparse_step: int = 1
     """Every n-th layer has routed experts."""
     latent_size: int | None = None
+    shortcut: int = 0
+    """The number of layers that the routed experts bypass."""
 
     @staticmethod
     def of_size(
@@ -140,6 +142,8 @@ class Design:
             fields["intermediate_size"] = _multiple(dense_width, granule)
         if self.latent_size is not None:
             fields["moe_latent_size"] = self.latent_size
+        if self.shortcut:
+            fields["moe_shortcut"] = self.shortcut
         return fields | {
             "num_experts": max(top_k, _multiple(experts, 8 if experts >= 128 else 2)),
             "num_experts_per_tok": top_k,

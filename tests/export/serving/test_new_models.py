@@ -35,6 +35,7 @@ DESIGNS = {
     "full width": (design(), "Glm4MoeForCausalLM"),
     "few layers": (design(sparse_step=3), "TransformersMoEForCausalLM"),
     "latent": (LATENT, PLUGIN),
+    "shortcut": (design(sparse_step=3, latent_size=32, shortcut=3), PLUGIN),
 }
 CASES = {
     **DESIGNS,
@@ -42,6 +43,8 @@ CASES = {
         f"{name}, tied": (config | {"tie_word_embeddings": True}, cls)
         for name, (config, cls) in DESIGNS.items()
     },
+    "shortcut of one layer": (design(shortcut=1), PLUGIN),
+    "shortcut at full width": (design(sparse_step=3, shortcut=2), PLUGIN),
     "softmax": (LATENT | {"scoring": "softmax", "router_bias": False, "norm_topk_prob": False}, PLUGIN),
     "no shared expert": (LATENT | {"num_shared_experts": 0}, PLUGIN),
     "groups": (

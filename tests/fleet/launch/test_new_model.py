@@ -105,13 +105,14 @@ def test_deepspeed_launcher_matches_one_process(tmp_path, sizes, zero, stages, e
     assert fleet.tolist() == pytest.approx(expected, abs=1e-5)
 
 
-def test_diloco_survives_a_kill_and_a_rejoin(home):  # noqa: F811
+@pytest.mark.parametrize("model", ["latent", "shortcut"])
+def test_diloco_survives_a_kill_and_a_rejoin(home, model):  # noqa: F811
     sections = {
         "placement": THIRDS,
         "sync": {"strategy": "diloco", "every": 5},
         "fabric": {"backup_bandwidth_fraction": 1.0},
     }
-    sites = Sites(home, recipe_for(home, sizes=(2, 1, 1), model="latent", sections=sections, **ENDLESS))
+    sites = Sites(home, recipe_for(home, sizes=(2, 1, 1), model=model, sections=sections, **ENDLESS))
     first = sites.train("bob", 1)
     sites.wait(lambda: latest_backup(sites.directory("ada"), "bob"))
     sites.kill("bob")
@@ -131,7 +132,8 @@ def test_diloco_survives_a_kill_and_a_rejoin(home):  # noqa: F811
     assert sites.rows("bob")[step]["loss"] < first["loss"] / 2
 
 
-def test_folder_of_text_becomes_a_model_that_plain_transformers_continues(tmp_path):
+@pytest.mark.parametrize("shortcut", [0, 3])
+def test_folder_of_text_becomes_a_model_that_plain_transformers_continues(tmp_path, shortcut):
     generator = random.Random(0)
     (tmp_path / "text").mkdir()
     for number in range(100):
@@ -141,6 +143,7 @@ def test_folder_of_text_becomes_a_model_that_plain_transformers_continues(tmp_pa
     overrides = (
         "model.config.decoder_sparse_step=3",
         "model.config.moe_latent_size=16",
+        f"model.config.moe_shortcut={shortcut}",
         "train.steps=300",
         "data.sequence_length=32",
     )

@@ -110,6 +110,12 @@ def test_layout(fleets, tmp_path, name):
     assert_matches_eager(fleets, tmp_path, recipe, MODULES if calls_modules else BLOCKS | {"dense layer"})
 
 
+@pytest.mark.parametrize("name", ["expert-parallel", "interleaved-half-recomputed"])
+def test_shortcut(fleets, tmp_path, name):
+    recipe = recipe_for(tmp_path, model="shortcut", **TRAIN, **LAYOUTS[name])
+    assert_matches_eager(fleets, tmp_path, recipe, EXPERTS | {"dense layer", "shortcut router"})
+
+
 def test_cross_cluster_pipeline(fleets, tmp_path):
     recipe = recipe_for(tmp_path, **TRAIN, sections={"cross_cluster_pipeline": {}})
     del recipe["placement"]

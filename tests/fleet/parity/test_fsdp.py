@@ -10,6 +10,7 @@ import torch
 from moe_fragment.backends import wrap
 from moe_fragment.models.fragment import fragment
 from moe_fragment.models.loss import chunked
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import Placement
 from tests.fleet import training
 from tests.fleet.fsdp import Sharding
@@ -21,9 +22,10 @@ slow = partial(pytest.param, marks=pytest.mark.slow)
 
 
 def train(sharding, rank, scenario, keep=(), fused=None):
-    layers = dict.fromkeys(range(2), training.LAYOUTS[scenario.layout])
+    model = scenario.model_of()
+    layers = dict.fromkeys((layer.index for layer in expert_layers(model)), training.LAYOUTS[scenario.layout])
     placement = Placement(clusters=rank.topology.names, num_experts=8, layers=layers)
-    model = fragment(scenario.model_of(), placement, rank.fabric)
+    fragment(model, placement, rank.fabric)
     sharding(model)
     groups = [
         {"params": [weight for weight in model.parameters() if weight.ndim > 1]},
@@ -45,6 +47,7 @@ def train(sharding, rank, scenario, keep=(), fused=None):
         slow(Scenario(model="fragment", checkpointing=True), Sharding(expert_dim=1), id="recomputation"),
         slow(Scenario(model="glm4", layout="hot"), Sharding(), id="shared-and-replicated-experts"),
         slow(Scenario(model="glm4"), Sharding(shared_units=True), id="shared-experts-as-units"),
+        slow(Scenario(model="shortcut", checkpointing=True), Sharding(), id="shortcut"),
         slow(Scenario(sizes=(4, 1)), Sharding(replicas=2, expert_dim=1), id="hsdp"),
     ],
 )

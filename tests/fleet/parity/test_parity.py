@@ -251,7 +251,7 @@ def assert_matches_single_process(
     assert norm_error <= GRADIENT_TOLERANCE
     assert max(trunk).of_allowed <= 1.0, max(trunk)
     assert max(experts).of_allowed <= 1.0, max(experts)
-    if scenario.model in ("fragment", "latent", "glm4", "nemotron"):
+    if scenario.model in ("fragment", "latent", "shortcut", "glm4", "nemotron"):
         assert torch.equal(fleet.biases[scenario.steps], baseline.biases[scenario.steps])
         assert fleet.biases[scenario.steps].abs().max() > 0
 

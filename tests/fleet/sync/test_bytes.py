@@ -114,6 +114,7 @@ def counted(records: list[list[Record]], source: int, target: int, channel: str,
         ((1, 1), {"model": "fragment", "zero": "zero1-bf16", "checkpointing": True}),
         ((1, 1), {"model": "qwen3", "zero": "zero1-bf16"}),
         ((1, 1), {"model": "latent", "checkpointing": True}),
+        ((1, 1), {"model": "shortcut", "checkpointing": True}),
         ((1, 1), {"model": "nemotron", "checkpointing": True}),
         ((2, 1), {"model": "mixtral", "accumulation": 3, "checkpointing": True, "padding": "left"}),
         ((2, 2), {"model": "qwen3", "zero": "zero3-fp32"}),
@@ -133,7 +134,7 @@ def test_payload_matches_the_closed_form(
     records = fleets(*sizes, stages=scenario.stages).run(measure, scenario)
     layout, clusters = LAYOUTS[scenario.layout], len(sizes)
     half = "bf16" in scenario.zero
-    width = LATENT if scenario.model in ("latent", "nemotron") else HIDDEN
+    width = LATENT if scenario.model in ("latent", "shortcut", "nemotron") else HIDDEN
     vector = width * (2 if half else 4)
     # FragmentMoe keeps routing weights in fp32; Qwen3-MoE casts them to the model's dtype.
     weights = TOP_K * (2 if half and scenario.model != "fragment" else 4)

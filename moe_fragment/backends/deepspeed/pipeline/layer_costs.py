@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import statistics
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
@@ -221,11 +221,13 @@ def _profile(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[fl
     return statistics.median(times[1:]), saved_bytes
 
 
-def balance(costs_CN: Sequence[Sequence[Cost]], stages: int, micro_batches: int) -> list[int]:
+def balance(
+    costs_CN: Sequence[Sequence[Cost]], stages: int, micro_batches: int, forbidden: Collection[int] = ()
+) -> list[int]:
     """Return the layer boundaries that make the slowest pipeline stage as fast as possible.
 
     `costs_CN[c][n]` is the cost of layer n on cluster c. All clusters use the same boundaries, because they wait for
-    each other in every layer.
+    each other in every layer. No stage starts at a layer in `forbidden`.
 
     Among partitions that are almost equally fast, the one with the lowest peak memory wins. The estimate assumes 1F1B:
     a stage stores the activations of one micro-batch, plus one more for each later stage.
@@ -242,11 +244,12 @@ def balance(costs_CN: Sequence[Sequence[Cost]], stages: int, micro_batches: int)
             for costs_N in costs_CN
         )
 
-    bound = (1 + _SLACK) * minimax_partition(count, stages, seconds)[0]
+    bound = (1 + _SLACK) * minimax_partition(count, stages, seconds, forbidden)[0]
     return minimax_partition(
         count,
         stages,
         lambda stage, low, high: (
             size(stage, low, high) if seconds(stage, low, high) <= bound else float("inf")
         ),
+        forbidden,
     )[1]

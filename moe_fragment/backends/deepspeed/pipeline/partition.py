@@ -24,6 +24,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.materialize import Weights
 from moe_fragment.placement import Placement
+from moe_fragment.planning.pipeline_partition import minimax_partition
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.deepspeed import BY_TYPE, MEASURED, partition_method, pipeline_stages
 
@@ -48,12 +49,12 @@ def partition(model: Any, config: Mapping[str, Any], local_layers: range | None 
         bounds = [0, len(layers)]
     elif isinstance(method, list):
         bounds = [sum(method[:stage]) for stage in range(stages + 1)]
+    elif not all(layer.can_start_stage for layer in layers):
+        bounds = _partition_around_shortcuts(layers, _weights(layers, method), stages)
     elif method in ("uniform", MEASURED):
         bounds = partition_uniform(len(layers), stages)
-    elif method == "parameters":
-        bounds = partition_balanced(_sizes(layers), stages)
     else:
-        bounds = partition_balanced(_match_type(layers, method.removeprefix(BY_TYPE)), stages)
+        bounds = partition_balanced(_weights(layers, method), stages)
     return [bound + (local_layers.start if local_layers else 0) for bound in _check_bounds(bounds, layers)]
 
 
@@ -96,7 +97,31 @@ def partition_by_measurement(
         )
         measured = [asdict(cost) for cost in costs]
     gathered = fabric.gather("layer costs", measured, kept=True)
-    return balance([[Cost(**cost) for cost in costs] for costs in gathered], stages, micro_batches)
+    costs_CN = [[Cost(**cost) for cost in costs] for costs in gathered]
+    return balance(costs_CN, stages, micro_batches, _inside_shortcuts(pipeline_layers(model)))
+
+
+def _partition_around_shortcuts(
+    layers: Sequence[PipelineLayer], weights: Sequence[int], stages: int
+) -> list[int]:
+    """Return the boundaries that minimize the largest weight of a stage, and that cut no shortcut."""
+    inside = _inside_shortcuts(layers)
+    if stages > (most := len(layers) - len(inside)):
+        raise ConfigError(
+            f"deepspeed: pipeline.stages: the layers that a shortcut bypasses (moe_shortcut) must share a stage, "
+            f"which allows at most {most} stages, got {stages}"
+        )
+    return minimax_partition(len(layers), stages, lambda _, low, high: sum(weights[low:high]), inside)[1]
+
+
+def _inside_shortcuts(layers: Sequence[PipelineLayer]) -> set[int]:
+    return {index for index, layer in enumerate(layers) if not layer.can_start_stage}
+
+
+def _weights(layers: Sequence[PipelineLayer], method: str) -> list[int]:
+    if method in ("uniform", MEASURED):
+        return [1] * len(layers)
+    return _sizes(layers) if method == "parameters" else _match_type(layers, method.removeprefix(BY_TYPE))
 
 
 def _check_bounds(bounds: Sequence[int], layers: Sequence[PipelineLayer]) -> list[int]:
@@ -113,6 +138,12 @@ def _check_bounds(bounds: Sequence[int], layers: Sequence[PipelineLayer]) -> lis
             f"(embedding, decoder layers, norm, head). The {len(bounds) - 1} stages are numbered from 0. "
             "Use fewer stages."
         )
+    for stage, bound in enumerate(bounds[:-1]):
+        if not layers[bound].can_start_stage:
+            raise ConfigError(
+                f"deepspeed: pipeline.partition: stage {stage} would start at {layers[bound].name}, inside the "
+                "shortcut of an MoE layer (moe_shortcut). End the previous stage after an MoE layer."
+            )
     return [int(bound) for bound in bounds]
 
 

@@ -30,6 +30,8 @@ class PipelineLayer:
 
     name: str
     module: nn.Module
+    can_start_stage: bool = True
+    """False inside the shortcut of routed experts, where more than the hidden states passes between layers."""
 
 
 def _attributes(model: Any) -> tuple[str, str]:
@@ -65,13 +67,22 @@ def pipeline_layers(model: Any, asked_by: str = "deepspeed: pipeline.stages") ->
             f"{asked_by}: {type(model).__name__} cannot be split into pipeline stages: its layers exchange more than "
             f"hidden states. Train it without pipeline parallelism."
         )
-    layers = [PipelineLayer(f"layers.{number}", layer) for number, layer in enumerate(decoder.layers)]
+    inside = layers_inside_shortcuts(model)
+    layers = [
+        PipelineLayer(f"layers.{number}", layer, can_start_stage=number not in inside)
+        for number, layer in enumerate(decoder.layers)
+    ]
     return [
         PipelineLayer(EMBEDDING, children[embedding]),
         *layers,
         PipelineLayer(NORM, children[norm]),
         PipelineLayer(HEAD, head),
     ]
+
+
+def layers_inside_shortcuts(model: Any) -> set[int]:
+    """Return the decoder layers at which no stage can start, because routed experts bypass the boundary."""
+    return {number for span in getattr(model.config, "shortcuts", ()) for number in span[1:]}
 
 
 def is_tied(model: Any) -> bool:
@@ -150,7 +161,11 @@ def copy_layer(model: Any, index: int) -> tuple[Any, StageRange]:
     part_decoder._modules = {**decoder._modules}
     part._modules = {**model._modules, model.base_model_prefix: part_decoder}
     prune_to_stage(part, stage)
-    return copy.deepcopy(part), stage
+    part = copy.deepcopy(part)
+    for layer in part.base_model.layers:
+        if getattr(layer, "shortcut", 0):  # The copy lacks the bypassed layers. Its experts do the same work.
+            layer.shortcut = 1
+    return part, stage
 
 
 def run(model: Any, stage: StageRange, inputs: Any, **options: Any) -> tuple[Any, Any]:
