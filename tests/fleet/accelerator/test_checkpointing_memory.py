@@ -57,7 +57,7 @@ def predict_bytes(level: Level) -> float:
         activation_checkpointing=level,
     )
     candidate = Candidate(
-        strategy="allreduce", batches=(1,), pinned=(0,), replicated=EXPERTS, expert_parallel=True
+        strategy="allreduce", batches=(1,), pinned=(0,), replicated=EXPERTS, expert_parallel=True, zero=0
     )
     used = memory(job, site, candidate, experts_held=EXPERTS, cluster=0)
     return used.activations + used.workspace + used.logits
@@ -98,4 +98,5 @@ def measure_bytes(rank: Rank, level: Level) -> int:
 @pytest.mark.parametrize("level", LEVELS)
 def test_predicted_activation_memory_is_within_the_tolerance(fleets: Fleets, level: Level) -> None:
     ((measured,),) = fleets(1, simulated=True).run(measure_bytes, level, timeout_s=600)
+    print(f"MEMORY {level}: predicted {predict_bytes(level) / 1e6:.0f} MB, measured {measured / 1e6:.0f} MB")
     assert predict_bytes(level) == pytest.approx(measured, rel=TOLERANCE)
