@@ -16,9 +16,10 @@ import statistics
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 from benchmarks.relay import INTERFACE, Network, enter, inside
 from benchmarks.workers import ANSWER_TIMEOUT_S, Workers
@@ -44,6 +45,7 @@ class Wiring:
         network: runs each cluster in a network namespace with real packet delays instead of emulation.
         side: whether to connect a side rail for overlapped syncs.
         store_url: the address of a local S3 server, through whose bucket the clusters communicate.
+        environment: further variables of the ranks and the coordinator.
     """
 
     sizes: tuple[int, ...]
@@ -55,6 +57,7 @@ class Wiring:
     network: Network | None = None
     side: bool = False
     store_url: str | None = None
+    environment: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -112,7 +115,10 @@ class Group:
 
         self._workers = Workers(sum(wiring.sizes))
         # With network namespaces, the coordinator runs in the first cluster's namespace.
-        with inside(wiring.network.namespaces[0]) if wiring.network is not None else contextlib.nullcontext():
+        with (
+            inside(wiring.network.namespaces[0]) if wiring.network is not None else contextlib.nullcontext(),
+            mock.patch.dict(os.environ, wiring.environment),
+        ):
             self._coordinator = (
                 Coordinator(len(wiring.sizes), host=wiring.address(0)) if wiring.fabric else None
             )
@@ -186,6 +192,7 @@ def _join(place: int, wiring: Wiring, ports: Sequence[int], coordinator: str) ->
         return Rank(cluster, local_rank, wiring, None, None, {})
     from moe_fragment.fabric import FabricConfig, connect
 
+    os.environ.update(wiring.environment)
     topology = wiring.topology()
     config = FabricConfig(emulate=wiring.emulated)
     if wiring.store_url is not None:

@@ -15,7 +15,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Self
+from typing import Any, Self, cast
 
 TLS = "MOE_FRAGMENT_TLS"
 """The environment variable that holds `off`, or a directory of certificates."""
@@ -31,8 +31,8 @@ KEY_LIMIT_BYTES = 1 << 38
 _RECORD_BYTES = 1 << 14
 _RECORD_OVERHEAD_BYTES = 32
 """A record's content type and authentication tag use up to two more AES blocks."""
-_SEND_BYTES = 1 << 20
-"""The most that one call encrypts, which bounds how long the receiving thread waits for the lock."""
+_CALL_BYTES = 1 << 20
+"""About the most that one call encrypts or decrypts, which bounds how long the other thread waits for the lock."""
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNSUPPORTED_PROTOCOL", "TLSV1_ALERT_PROTOCOL_VERSION")
 _DISCONNECTED = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 _EXPIRED, _NOT_YET_VALID = 10, 9  # OpenSSL's X509_V_ERR codes
@@ -85,15 +85,23 @@ class TlsSocket:
         self._timeout_s = None if blocks else 0.0
 
     def send(self, data: Buffer) -> int:
-        part = memoryview(data)[:_SEND_BYTES]
+        part = memoryview(data)[:_CALL_BYTES]
         if not part:
             return 0
         if self._key_usage_bytes + _key_usage_bytes(len(part)) > KEY_LIMIT_BYTES:
             self.shutdown(socket.SHUT_RDWR)
             raise ConnectionAbortedError(errno.ECONNABORTED, "the TLS key has reached its usage limit")
-        count = self._call(self._tls.write, part)
+        count = self._call(self._write_corked if len(part) > _RECORD_BYTES else self._tls.write, part)
         self._key_usage_bytes += _key_usage_bytes(count)
         return count
+
+    def _write_corked(self, data: memoryview) -> int:
+        """Write several records. OpenSSL sends each by itself, and `TCP_NODELAY` would keep their packets apart."""
+        self.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+        try:
+            return self._tls.write(data)
+        finally:
+            self.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
 
     def sendmsg(self, buffers: Iterable[Buffer]) -> int:
         """Send from the first buffer only, so that no record spans two of them."""
@@ -107,6 +115,17 @@ class TlsSocket:
     def recv_into(self, buffer: bytearray | memoryview, *, waits: bool = True) -> int:
         count = self._call(self._tls.read, min(len(buffer), _RECORD_BYTES), buffer, waits=waits)
         self._has_received = True
+        if count == _RECORD_BYTES and count < len(buffer):
+            count += self._call(self._read_arrived_records, memoryview(buffer)[count:])
+        return count
+
+    def _read_arrived_records(self, buffer: memoryview) -> int:
+        """Read without waiting. OpenSSL returns one record per call, so a large message needs a tight loop."""
+        limit = min(len(buffer), _CALL_BYTES)
+        count = 0
+        with contextlib.suppress(ssl.SSLWantReadError):
+            while count < limit and (size := cast("int", self._tls.read(_RECORD_BYTES, buffer[count:]))):
+                count += size
         return count
 
     def recv(self, size: int, flags: int = 0) -> bytes:
