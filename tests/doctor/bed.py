@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from moe_fragment.doctor import Diagnosis, diagnose
-from moe_fragment.doctor.checks import accelerators
+from moe_fragment.doctor.checks import accelerators, tcp
 from tests.train.runs import recipe_for
 
 
@@ -31,6 +31,8 @@ class Bed:
 
     def __post_init__(self) -> None:
         self.recipe = recipe_for(self.home, sizes=(1, 1))
+        self.patch.setattr(tcp, "SETTINGS", self.home / "tcp")
+        tcp.SETTINGS.mkdir()
 
     def cluster(self, **fields: Any) -> None:
         """Change cluster ada."""
@@ -43,6 +45,13 @@ class Bed:
         ada.update({"hosts": [{"host": name, "slots": 1} for name in names], **fields})
         bob["hosts"] = [{"host": "127.0.0.9", "slots": 1}]
         self.options["cluster"] = "ada"
+
+    def long_link(self, **settings: str) -> None:
+        """Join two hosts by 10 Gbit/s and 30 ms, with these TCP settings."""
+        self.on_hosts("127.0.0.1")
+        self.recipe["topology"]["links"] = [{"between": "all", "bandwidth": "10 Gbit/s", "rtt": "30 ms"}]
+        for name, value in settings.items():
+            (tcp.SETTINGS / name).write_text(value)
 
     def program(self, name: str, script: str) -> None:
         """Put a fake executable first on PATH."""

@@ -121,6 +121,20 @@ def few_open_files(bed: Bed) -> None:
     bed.cluster(processes=1000)
 
 
+@detects(
+    "warning", "TCP needs several round trips to fill the link to cluster bob", "tcp_slow_start_after_idle=0"
+)
+def slow_start_after_idle(bed: Bed) -> None:
+    bed.long_link(tcp_slow_start_after_idle="1")
+
+
+@detects(
+    "warning", "tcp_wmem limits the link to cluster bob to about 2.5 Gbit/s of its 10", "4096 16384 8388608'"
+)
+def small_tcp_buffers(bed: Bed) -> None:
+    bed.long_link(tcp_wmem="4096 16384 837000")
+
+
 @detects("error", "/proc/runs/run cannot be a run directory: /proc cannot be written", "set `out`")
 def run_directory_not_writable(bed: Bed) -> None:
     bed.recipe["out"] = "/proc/runs"
