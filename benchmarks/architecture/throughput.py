@@ -1,18 +1,18 @@
 """Time whole steps with their sync over really delayed links (needs root), and compare them with the planner's.
 
-The links are scaled from the 60B recipe of the tutorial, on four sites of 8 H100s with 10 Gbit/s and 30 ms. There, as
-here, the tokens of latent dispatch occupy a link for 45 % of the compute time, an int8 trunk gradient has about a tenth
-of their bytes, and the round trips of all exchanges add up to a fifth of the compute time.
+The links are scaled so that the tokens and the int8 gradient of a step occupy each of them for a multiple of the
+compute time. The round trips of all exchanges add up to a fifth of it, as for the 60B recipe of the tutorial at 30 ms.
+Compute is the step of the model with a shortcut on unlimited links.
 
 Each cluster has one rank, and routing is uniform. The methods take turns, and each is timed over whole sync intervals.
-The planner gets the model, the links, the cost of a message, and the compute time on unlimited links.
+The planner gets the model, the links, the cost of a message, and each method's compute time on unlimited links.
 """
 
 from __future__ import annotations
 
 import itertools
 import statistics
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -24,18 +24,19 @@ from benchmarks.planning.predicted import Inputs, links_of
 from benchmarks.planning.predicted_models import MODELS
 from benchmarks.planning.predicted_settings import Setting, Workload, fleet_of
 from moe_fragment import planning
+from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.settings.sync import SyncConfig
 
-TRANSFER_PER_COMPUTE = 0.45
+TRANSFERS_PER_COMPUTE = (0.5, 0.9, 1.5)
 ROUND_TRIPS_PER_COMPUTE = 0.2
-SEQUENCES = 256
+SEQUENCES = 128
 """Per cluster and step. This sets the ratio of the tokens' bytes to the gradient's."""
 MICRO_BATCHES = 8
-EVERY = 30
+EVERY = 10
 TURNS = 5
 _EXCHANGES_PER_LAYER = 4
 _WARM_UP = 2
-_INT8 = {"codec": "int8", "requantize": True}
+_INT8 = {"codec": "int8", "requantize": True, "overlap_grad_reduce": True}
 _DILOCO = {"strategy": "diloco", "every": EVERY, "codec": "int8"}
 
 
@@ -46,25 +47,28 @@ class Method:
     model: str
     sync: Mapping[str, Any]
     exchange: str = "tokens"
+    interleave: int = 1
+    overlap_forward_backward: bool = False
 
 
-BASELINE = "latent dispatch, DiLoCo"
+REPLICATED = "replicated, DiLoCo"
+SHORTCUT = "shortcut"
 METHODS = {
-    "replicated, DiLoCo": Method("plain", _DILOCO, exchange="local"),
-    BASELINE: Method("latent", _DILOCO),
-    "latent dispatch, int8 gradients": Method("latent", _INT8),
-    "latent dispatch, int8 gradients in buckets": Method("latent", _INT8 | {"overlap_grad_reduce": True}),
-    "latent dispatch, fp32 gradients": Method("latent", {}),
-    "plain dispatch, int8 gradients": Method("plain", _INT8),
+    REPLICATED: Method("plain", _DILOCO, exchange="local"),
+    "no overlap": Method("latent", _INT8),
+    "interleaving": Method("latent", _INT8, interleave=3),
+    SHORTCUT: Method("shortcut", _INT8),
+    "shortcut, passes overlapped": Method("shortcut", _INT8, overlap_forward_backward=True),
 }
 COLUMNS = {
     "clusters": "{clusters}",
+    "transfer / compute": "{transfer:g}",
     "link": "{bandwidth}, {rtt}",
     "method": "{method}",
     "tokens, MB": "{token_mb:.2f}",
     "sync, MB": "{sync_mb:.2f}",
     "step, s": "{step_s:.2f}",
-    "relative throughput": "{relative:.2f}",
+    "step / max(compute, transfer)": "{over_bound:.2f}",
     "planner's error": "{error:+.0%}",
 }
 
@@ -80,7 +84,8 @@ def setting_of(name: str, clusters: int) -> Setting:
         pinned=(MODELS[method.model].experts // clusters if is_pinned else 0,) * clusters,
         micro_batches=MICRO_BATCHES,
         dispatch_quantization="int8" if is_pinned else "none",
-        interleave=4 if is_pinned else 1,
+        interleave=method.interleave,
+        overlap_forward_backward=method.overlap_forward_backward,
     )
     return Setting(
         name=name,
@@ -92,15 +97,16 @@ def setting_of(name: str, clusters: int) -> Setting:
     )
 
 
-def scaled_link(baseline: Setting, compute_s: float) -> dict[str, str]:
+def scaled_link(baseline: Setting, compute_s: float, transfer_per_compute: float) -> dict[str, str]:
     """Return the `bandwidth` and the `rtt` of the scaled links."""
     work = baseline.workload
     shape = work.job().model
     per_token = dispatch_bytes(shape, clusters=work.clusters, quantization="int8")
-    per_link = work.tokens(0) * per_token / (work.clusters - 1)
+    gradient_bytes = 2 * count(shape).trunk / work.clusters  # One byte each, reduced and then gathered.
+    per_link = work.tokens(0) * per_token / (work.clusters - 1) + gradient_bytes
     exchanges = _EXCHANGES_PER_LAYER * len(shape.moe_layers) * work.micro_batches
     return {
-        "bandwidth": f"{8e-6 * per_link / (TRANSFER_PER_COMPUTE * compute_s):.1f} Mbit/s",
+        "bandwidth": f"{8e-6 * per_link / (transfer_per_compute * compute_s):.1f} Mbit/s",
         "rtt": f"{1e3 * ROUND_TRIPS_PER_COMPUTE * compute_s / exchanges:.0f} ms",
     }
 
@@ -135,30 +141,29 @@ def _steps(setting: Setting) -> int:
     return max(1, setting.every // TURNS)
 
 
-def measure(clusters: int) -> Iterator[dict[str, Any]]:
+def measure(
+    clusters: int, transfer_per_compute: float, names: Sequence[str], inputs: Inputs
+) -> Iterator[dict[str, Any]]:
     """Yield a row for each method."""
-    inputs = Inputs("relay")
-    baseline = setting_of(BASELINE, clusters)
-    link = scaled_link(baseline, max(inputs.of(baseline)[0].step_s))
-    settings = [replace(setting_of(name, clusters), **link) for name in METHODS]
+    baseline = setting_of(SHORTCUT, clusters)
+    compute_s = max(inputs.of(baseline)[0].step_s)
+    link = scaled_link(baseline, compute_s, transfer_per_compute)
+    settings = [replace(setting_of(name, clusters), **link) for name in names]
     predictions = [
         planning.predict(each.workload.job(), fleet_of(each, *inputs.of(each)[:2]), each.candidate())
         for each in settings
     ]
     results = run_turns(settings)
-    times_s = {
-        setting.name: statistics.mean(map(_duration_s, turns)) / _steps(setting)
-        for setting, turns in zip(settings, results, strict=True)
-    }
     for setting, turns, prediction in zip(settings, results, predictions, strict=True):
-        step_s = times_s[setting.name]
+        step_s = statistics.mean(map(_duration_s, turns)) / _steps(setting)
         yield link | {
             "clusters": clusters,
+            "transfer": transfer_per_compute,
             "method": setting.name,
             "token_mb": megabytes(turns, ("dispatch", "combine")) / _steps(setting),
             "sync_mb": megabytes(turns, ("trunk",)) / _steps(setting),
             "step_s": step_s,
-            "relative": times_s[BASELINE] / step_s,
+            "over_bound": step_s / (compute_s * max(1.0, transfer_per_compute)),
             "error": prediction.step_s / step_s - 1,
         }
 
@@ -177,8 +182,15 @@ def megabytes(turns: list[list[dict[str, Any]]], channels: tuple[str, ...]) -> f
 def main() -> None:
     parser = fleet.command_line("throughput", __doc__)
     parser.add_argument("--clusters", nargs="+", type=int, choices=[2, 4], default=[2, 4])
+    parser.add_argument("--transfers", nargs="+", type=float, default=TRANSFERS_PER_COMPUTE, metavar="RATIO")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=[*METHODS], metavar="NAME")
     options = parser.parse_args()
-    rows = [row for clusters in options.clusters for row in measure(clusters)]
+    inputs = Inputs("relay")
+    rows = []
+    for clusters, transfer in itertools.product(options.clusters, options.transfers):
+        for row in measure(clusters, transfer, options.methods, inputs):
+            rows.append(row)
+            say(str(row))
     fleet.answer("throughput", {"rows": rows}, fleet.table(COLUMNS, rows), as_json=options.json)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from transformers import AutoConfig
@@ -96,6 +96,7 @@ class DesignedModel(Model):
 
     sparse_step: int = 1
     latent_size: int | None = None
+    shortcut: int = 0
 
     def configuration(self) -> Any:
         """Return the transformers configuration."""
@@ -105,6 +106,7 @@ class DesignedModel(Model):
             vocab_size=VOCABULARY,
             sparse_step=self.sparse_step,
             latent_size=self.latent_size,
+            shortcut=self.shortcut,
         )
         fields = design.config | {"vocab_size": VOCABULARY, "num_experts": self.experts}
         return AutoConfig.for_model("moe_fragment", **fields)
@@ -114,9 +116,11 @@ class DesignedModel(Model):
         return shape_of(self.configuration(), dtype="fp32")
 
 
+_LATENT = DesignedModel(hidden=64, layers=6, sequence=128, experts=64, sparse_step=6, latent_size=16)
 MODELS = {
     "plain": DesignedModel(hidden=64, layers=6, sequence=128, experts=12),
-    "latent": DesignedModel(hidden=64, layers=6, sequence=128, experts=64, sparse_step=6, latent_size=16),
+    "latent": _LATENT,
+    "shortcut": replace(_LATENT, shortcut=4),
     **{family: SparseModel(hidden=128, layers=4, sequence=128, family=family) for family in FAMILIES},
     "small": Model(hidden=96, layers=2, sequence=128),
     "short": Model(hidden=96, layers=2, sequence=8),

@@ -11,11 +11,13 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    ("method", "syncs"), [(throughput.BASELINE, 1), ("latent dispatch, int8 gradients", throughput.TURNS)]
+    ("method", "syncs"), [(throughput.REPLICATED, 1), (throughput.SHORTCUT, throughput.TURNS)]
 )
 def test_timed_steps_include_whole_syncs(method, syncs):
     setting = throughput.setting_of(method, clusters=2)
     workload = replace(setting.workload, batches=(4, 4), micro_batches=4)
     (turns,) = throughput.run_turns([replace(setting, workload=workload)], "emulated")
     sent = 1e6 * throughput.TURNS * throughput.megabytes(turns, ("trunk",))
-    assert sent == pytest.approx(syncs * count(workload.job().model).trunk, rel=0.1)
+    counts = count(workload.job().model)
+    synced = counts.total if method == throughput.REPLICATED else counts.trunk
+    assert sent == pytest.approx(syncs * synced, rel=0.1)
