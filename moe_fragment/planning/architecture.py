@@ -96,6 +96,8 @@ def _family_fields(family: str, shape: ModelShape) -> dict[str, Any]:
         }
         if shape.moe_latent_size is not None:
             fields["moe_latent_size"] = shape.moe_latent_size
+        if shape.moe_shortcut:
+            fields["moe_shortcut"] = shape.moe_shortcut
     elif family == "qwen2_moe":
         if shape.first_k_dense:
             fields["mlp_only_layers"] = _dense_layers(shape)

@@ -11,6 +11,7 @@ import math
 import re
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Any, Literal
 
 from pydantic import ValidationError, model_validator
@@ -77,6 +78,8 @@ class ModelShape(Section):
     moe_intermediate_size: Count | None = None
     moe_latent_size: Count | None = None
     """Width of the vectors that routed experts receive and return; default ``hidden_size``."""
+    moe_shortcut: Whole = 0
+    """Number of layers that the routed experts bypass, including their own. These compute while tokens are sent."""
     gated_experts: bool = True
     """Whether a routed expert has a gate projection besides its up and down projections."""
     shared_intermediate_size: Whole = 0
@@ -148,6 +151,12 @@ class ModelShape(Section):
                     f"expected {self.num_layers - self.dense_layers} ascending indices below num_layers "
                     f"({self.num_layers}), one for each layer that is not dense, got {list(indices)}",
                 )
+        longest = min((later - earlier for earlier, later in pairwise([-1, *self.moe_layers])), default=0)
+        if self.moe_shortcut > longest:
+            raise FieldError(
+                "moe_shortcut",
+                f"expected at most the distance between MoE layers ({longest}), got {self.moe_shortcut}",
+            )
         if self.num_experts and not 1 <= self.top_k <= self.num_experts:
             raise FieldError("top_k", f"expected 1 to num_experts ({self.num_experts}), got {self.top_k}")
         if self.top_k and not self.num_experts:
@@ -231,6 +240,7 @@ _CONFIG_FIELDS = {
     "top_k": ("num_experts_per_tok",),
     "moe_intermediate_size": ("moe_intermediate_size", "intermediate_size"),
     "moe_latent_size": ("moe_latent_size",),
+    "moe_shortcut": ("moe_shortcut",),
     "shared_intermediate_size": ("shared_expert_intermediate_size", "moe_shared_expert_intermediate_size"),
     "intermediate_size": ("intermediate_size",),
     "first_k_dense": ("first_k_dense_replace", "first_k_dense"),

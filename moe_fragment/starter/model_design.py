@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -90,9 +90,10 @@ class ModelDesigner:
 
     def notes(self, chosen: PlannedDesign) -> Iterator[str]:
         """Say if a smaller replicated model or a pipeline is expected to be clearly better than `chosen`."""
-        if self._has_given_pattern or chosen.fits_every_cluster or len(self.fleet.sites) == 1:
+        is_given = self._has_given_pattern or self.given.get("moe_shortcut")
+        if is_given or chosen.fits_every_cluster or len(self.fleet.sites) == 1:
             return
-        plain = replace(chosen.design, sparse_step=1, latent_size=None)
+        plain = replace(chosen.design, sparse_step=1, latent_size=None, shortcut=0)
         planner = self._planner(plain)
         smaller = planner.replicated(plain)
         if smaller and NEARLY_AS_FAST * smaller.burden < chosen.burden:
@@ -159,6 +160,8 @@ class ModelDesigner:
         designs = list(narrower_designs(plain))
         if self._has_given_pattern:
             designs = [self._with_given_pattern(plain)]
+        if shortcut := self.given.get("moe_shortcut"):
+            designs = _with_shortcut(designs, shortcut)
         if "num_experts" in self.given:
             designs = [design.with_experts(self.given["num_experts"]) for design in designs[:1]]
         planner = self._planner(plain)
@@ -172,3 +175,14 @@ class ModelDesigner:
             sync=self.sync,
         )
         return DesignPlanner(self.workload(plain), self.fleet, scope)
+
+
+def _with_shortcut(designs: Sequence[Design], shortcut: int) -> list[Design]:
+    """Give the shortcut to the designs whose MoE layers are far enough apart. Raise `ConfigError` if none are."""
+    longest = max(design.sparse_step for design in designs)
+    if shortcut > longest:
+        raise ConfigError(
+            f"model.config.moe_shortcut: expected at most {longest}, the distance between MoE layers, got {shortcut}; "
+            f"lower it, or set model.config.decoder_sparse_step={shortcut}"
+        )
+    return [replace(design, shortcut=shortcut) for design in designs if design.sparse_step >= shortcut]

@@ -56,6 +56,7 @@ _REASONS = {
     "decoder_sparse_step": "only every n-th layer has experts, so tokens cross the links less often",
     "intermediate_size": "width of the MLP in the other layers",
     "moe_latent_size": "tokens are dispatched at this width",
+    "moe_shortcut": "this many layers compute while tokens are in transit",
     "num_experts": "per MoE layer; they hold most of the parameters",
     "num_experts_per_tok": "more of them if they are narrow",
     "moe_intermediate_size": "inner width of an expert",
@@ -155,6 +156,8 @@ def _designer(recipe: Recipe, request: Request, sample: LengthSample) -> ModelDe
         value = given.get(name, 1)
         if not (type(value) is int and value >= 1) and not (name == "moe_latent_size" and value is None):
             raise ConfigError(f"model.config.{name}: expected an integer of at least 1, got {value!r}")
+    if type(shortcut := given.get("moe_shortcut", 0)) is not int or shortcut < 0:
+        raise ConfigError(f"model.config.moe_shortcut: expected an integer of at least 0, got {shortcut!r}")
     has_tokenizer = request.sets("data.tokenizer")
     if not has_tokenizer:
         sample = sample.scaled(1 / _BYTES_PER_TOKEN)

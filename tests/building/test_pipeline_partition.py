@@ -47,6 +47,42 @@ def test_layers_follow_speed_and_memory(profiles, layers):
     assert partition.layers == layers if layers else partition.layers[1] == 1
 
 
+def test_no_cluster_starts_inside_a_shortcut():
+    recipe = Recipe.load("chain")
+    partition, _ = choose_partition(
+        [profile(0), profile(1), profile(2)],
+        recipe,
+        sequence_length=recipe.data.sequence_length,
+        layers=LAYERS,
+        forbidden={2, 4, 5},
+        hidden_size=128,
+    )
+    assert partition.layers == (1, 2, 3)
+
+
+@pytest.mark.parametrize(
+    ("step", "layers", "message"),
+    [
+        (3, None, "allows at most 2 stages, got 3"),
+        (2, [1, 3, 2], "would start at layer 1, inside the shortcut"),
+    ],
+)
+def test_partition_that_cuts_a_shortcut_is_refused(step, layers, message):
+    config = {
+        "num_hidden_layers": 6,
+        "num_shared_experts": 1,
+        "decoder_sparse_step": step,
+        "moe_shortcut": step,
+    }
+    overrides = [f"model.config.{name}={value}" for name, value in config.items()]
+    if layers:
+        names = Recipe.load("chain").fleet().names
+        overrides.append(f"cross_cluster_pipeline.layers={dict(zip(names, layers, strict=True))}")
+    recipe = Recipe.load("chain", overrides)
+    with pytest.raises(ConfigError, match=message):
+        check_model(recipe, recipe.fleet())
+
+
 def test_a_cluster_has_a_layer_for_each_of_its_stages():
     two = ("topology=two-by-two", "deepspeed=pipeline2-zero1-fp32")
     assert choose([profile(0, 100.0), profile(1)], *two)[0].layers == (2, 4)

@@ -66,6 +66,22 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
     run("launch", "new", "--dry-run")
 
 
+@slow
+def test_given_shortcut_gets_layers_far_enough_apart_and_a_shorter_step(run):
+    def time_s(name, *overrides):
+        words = ("init", name, "--data=text.jsonl", "--size=60B", four_sites("10 Gbit/s"), LONG, "--json")
+        return json.loads(run(*words, *overrides).out)["time_s"]
+
+    with_shortcut_s = time_s("early", "model.config.moe_shortcut=4")
+    config = Recipe.load("early").model.config
+    assert (config["moe_shortcut"], config["decoder_sparse_step"]) == (4, 6)
+    pattern = [
+        f"model.config.{name}={config.get(name, 'null')}"
+        for name in ("decoder_sparse_step", "moe_latent_size")
+    ]
+    assert with_shortcut_s < 0.95 * time_s("plain", *pattern)
+
+
 def summary(out):
     return dict(line.split(maxsplit=1) for line in out.splitlines() if line)
 
@@ -287,6 +303,8 @@ def test_continued_pretraining_reads_the_text_once_with_weight_decay(run):
         ),
         ((*NEW, "--size=2M", "model.config.moe_latent_size=64"), "must be below hidden_size"),
         ((*NEW, "--size=2M", "model.config.decoder_sparse_step=7"), "at most the model's 6 layers"),
+        ((*NEW, "--size=2M", "model.config.moe_shortcut=4"), "or set model.config.decoder_sparse_step=4"),
+        ((*NEW, "--size=2M", "model.config.moe_shortcut=two"), "moe_shortcut: expected an integer"),
         ((*NEW, "--size=2M", "model.config.vocab_size=150000"), "a model needs about 2"),
         ((*NEW, "--size=2M", "model.config={hidden_size: 64}"), "would replace the design"),
         pytest.param((*NEW, "--size=120B", "--cluster=H100"), "It fits on", marks=slow),

@@ -170,7 +170,8 @@ class Design:
         """Say where the experts are, as in `experts in 8 of 48 layers, at width 512 of 2,048`."""
         layers = "every layer" if self.sparse_step == 1 else f"{self.moe_layers} of {self.num_layers} layers"
         width = f", at width {self.latent_size:,} of {self.hidden_size:,}" if self.latent_size else ""
-        return f"experts in {layers}{width}"
+        shortcut = f", with a {self.shortcut}-layer shortcut" if self.shortcut else ""
+        return f"experts in {layers}{width}{shortcut}"
 
     @property
     def _mlp_parameters(self) -> int:

@@ -226,8 +226,8 @@ def recipe_sections(
     names = row.clusters
     if c.mode.splits_layers:
         layers = {name: cluster_partition(row.job.model, c, index)[1] for index, name in enumerate(names)}
-        pipeline = {
-            "layers": layers,
+        # The planner may cut a shortcut, whereas the trainer's own partition keeps it whole.
+        pipeline = ({} if row.job.model.moe_shortcut else {"layers": layers}) | {
             "activation_quantization": row.job.dispatch_quantization,
             "warmup_micro_batches": c.warmup_micro_batches,
         }

@@ -2,7 +2,7 @@
 
 The search uses it to shortlist candidates; every reported figure comes from the simulator. The estimate assumes that
 link queues are empty, all clusters run at the slowest one's speed, and expert traffic overlaps with compute only if
-micro-batches are split into interleaved chunks.
+micro-batches are split into interleaved chunks, or the model has a shortcut.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from moe_fragment.planning.cost_model.muon import exact_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.links import Links
+from moe_fragment.planning.simulator.passes import bypassed_dense_layers
 from moe_fragment.planning.simulator.sync import payloads
 from moe_fragment.planning.simulator.sync_work import blocking_work_s, work_s
 from moe_fragment.planning.simulator.traffic import traffic_of
@@ -193,13 +194,26 @@ class Screen:
         total = sum(sparse for _, sparse in traffic.layers)
         deepest = max(sparse for _, sparse in traffic.layers)
         serial = sum(self._serial(part) for part in parts)
-        if candidate.interleave == 1:
+        if candidate.interleave == 1 and not traffic.shortcut:
             waits_s = sum(self._transfer(part) for part in parts)
             return max(m * total * serial, (m + p - 1) * deepest * waits_s)
         chunk = 1 / candidate.interleave
         hidden_s = (1 - chunk) * self._local_s / ((m + p - 1) * deepest * len(parts))
-        waits_s = sum(max(0.0, self._transfer(chunk * part) - hidden_s) for part in parts)
+        bypassed_s = self._bypassed_s() if traffic.shortcut else [0.0] * len(parts)
+        waits_s = sum(
+            max(0.0, self._transfer(chunk * part) - hidden_s - chunk * own_s)
+            for part, own_s in zip(parts, bypassed_s, strict=True)
+        )
         return max(m * total * serial - self._local_s, (m + p - 1) * deepest * waits_s)
+
+    def _bypassed_s(self) -> list[float]:
+        """Return the compute that a shortcut overlaps with each transfer of `_parts`."""
+        traffic = self._traffic
+        first, second = bypassed_dense_layers(traffic.shortcut)
+        dispatch_s = traffic.own_rows_s + first * traffic.dense_s
+        combine_s = traffic.trunk_s + second * traffic.dense_s
+        by_cluster = (dispatch_s[0], combine_s[0], combine_s[1:].sum(axis=0), dispatch_s[1:].sum(axis=0))
+        return [float(seconds.max()) for seconds in by_cluster]
 
     def _parts(self, candidate: Candidate) -> list[np.ndarray]:
         """Return the sizes of the cross-cluster transfers for one MoE layer and micro-batch.

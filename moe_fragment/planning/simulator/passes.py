@@ -144,12 +144,13 @@ def passes(
     mode = candidate.mode if exchanges else expert_parallelism("local")
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
     backward, backward_tail = _interleave(*_backward(traffic, mode, links), candidate.interleave)
-    dense = traffic.dense_s
-    dense_back = _averaged(traffic, _recompute("dense layer", dense)) + _bwd("dense layer", dense)
+    bypassed = max(0, traffic.shortcut - 1) if mode.dispatches_tokens else 0
+    dense_back = _dense_backward(traffic)
     result: list[dict[PassDirection, Pass]] = []
-    for stage, (dense_layers, sparse) in enumerate(traffic.layers):
+    for stage, (all_dense_layers, sparse) in enumerate(traffic.layers):
         last = stage == len(traffic.layers) - 1
-        dense_work = Work(_fwd("dense layer", dense), dense_layers)
+        dense_layers = max(0, all_dense_layers - sparse * bypassed)  # The exchanges include the others.
+        dense_work = Work(_fwd("dense layer", traffic.dense_s), dense_layers)
         head_work = Work(last * _fwd("head", traffic.ends_s))
         head_back = Work(last * _bwd("head", traffic.ends_s))
         down = Pass(dense_work, sparse, forward if sparse else (), forward_tail, head_work)
@@ -178,6 +179,17 @@ def _bwd(name: str, part: np.ndarray) -> Parts:
     return (f"{name}: input gradients", part[1]), (f"{name}: weight gradients", part[2])
 
 
+def _dense_backward(traffic: LayerTraffic) -> Parts:
+    return _averaged(traffic, _recompute("dense layer", traffic.dense_s)) + _bwd(
+        "dense layer", traffic.dense_s
+    )
+
+
+def bypassed_dense_layers(shortcut: int) -> tuple[int, int]:
+    """Return how many dense layers of a shortcut compute during the dispatch, and how many during the combine."""
+    return shortcut // 2, shortcut - 1 - shortcut // 2
+
+
 def _remote_work(mode: Parallelism) -> str:
     return "fetched experts" if mode.gathers_weights else "experts (remote tokens)"
 
@@ -196,9 +208,19 @@ def _forward(
         return (
             LayerExchange("weights", Work(trunk), links.messages(traffic.weights), Work(local + shared)),
         ), remote
-    dispatch = LayerExchange("dispatch", Work(trunk), links.messages(traffic.dispatch), Work(local))
-    combine = LayerExchange("combine", remote, links.messages(traffic.combine), Work(shared))
-    return (dispatch, combine), Work()
+    sent = links.messages(traffic.dispatch)
+    returned = links.messages(traffic.combine)
+    if traffic.shortcut:
+        dense = _fwd("dense layer", traffic.dense_s)
+        first, second = bypassed_dense_layers(traffic.shortcut)
+        return (
+            LayerExchange("dispatch", Work(), sent, Work(local + first * dense)),
+            LayerExchange("combine", remote, returned, Work(second * dense + trunk + shared)),
+        ), Work()
+    return (
+        LayerExchange("dispatch", Work(trunk), sent, Work(local)),
+        LayerExchange("combine", remote, returned, Work(shared)),
+    ), Work()
 
 
 def _backward(
@@ -227,6 +249,15 @@ def _backward(
         ), Work(trunk)
     combined = links.messages(traffic.combine_gradient)
     gradients = links.messages(traffic.dispatch_gradient)
+    if traffic.shortcut:
+        dense = _dense_backward(traffic)
+        first, second = bypassed_dense_layers(traffic.shortcut)
+        return (
+            LayerExchange(
+                "combine gradient", Work(), combined, Work(recomputed + shared + trunk + second * dense)
+            ),
+            LayerExchange("dispatch gradient", Work(remote), gradients, Work(local + first * dense)),
+        ), Work()
     return (
         LayerExchange("combine gradient", Work(), combined, Work(recomputed + shared)),
         LayerExchange("dispatch gradient", Work(remote), gradients, Work(local)),

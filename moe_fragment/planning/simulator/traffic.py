@@ -45,6 +45,8 @@ class LayerTraffic:
     """Expert compute time in a step with local routing or frozen replicas."""
     ends_s: np.ndarray
     """Compute time of the final norm, output head and loss."""
+    shortcut: int
+    """The number of layers that compute while an MoE layer's tokens are in transit, including that layer."""
     recomputed_share: float
     """The share of the decoder layers that backward recomputes whole."""
     hop_s: np.ndarray
@@ -167,6 +169,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         guest_rows_s=remote_pairs * row_s,
         home_rows_s=pairs * row_s + replicas_s,
         ends_s=np.array([cost.ends for cost in times]).T,
+        shortcut=shape.moe_shortcut if dispatches else 0,
         recomputed_share=candidate.recomputed_share(job),
         hop_s=np.array([cost.stage_s for cost in local]),
         experts_s=experts_s,

@@ -1,0 +1,65 @@
+"""Tests the prediction for a model whose routed experts bypass some layers."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from moe_fragment.planning.architecture import to_transformers
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.design.architecture import Design
+from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.screen import Screen
+from moe_fragment.planning.simulator.passes import passes
+from moe_fragment.planning.simulator.step import Simulator
+from tests.planning.simulator.test_fast import fleet_of
+
+DESIGN = Design(hidden_size=1024, num_layers=12, vocab_size=1024, sparse_step=6, latent_size=256)
+PLAN = Candidate(
+    strategy="local_sgd",
+    every=100,
+    batches=(96,) * 3,
+    pinned=(DESIGN.shape.num_experts // 3,) * 3,
+    replicated=DESIGN.shape.num_experts % 3,
+    micro_batches=4,
+)
+
+
+def job_of(shortcut):
+    return Job(model=replace(DESIGN, shortcut=shortcut).shape, sequence_length=1024, batch=288)
+
+
+def step(shortcut, rate, plan=PLAN):
+    simulator = Simulator(job_of(shortcut), fleet_of(rate=rate, uneven=False), plan)
+    simulator.step(0)
+    return simulator
+
+
+@pytest.mark.parametrize("recompute", [False, True])
+@pytest.mark.parametrize("shortcut", [1, 2, 5, 6])
+def test_shortcut_only_reorders_work(shortcut, recompute):
+    plan = replace(PLAN, recompute=recompute)
+    plain, early = (step(layers, 1e9, plan) for layers in (0, shortcut))
+    np.testing.assert_allclose(early.links.sent, plain.links.sent)
+    stages = [passes(each.traffic, plan, each.links, exchanges=True)[0] for each in (plain, early)]
+    for direction in "FB":
+        np.testing.assert_allclose(*(stage[direction].compute_s for stage in stages))
+
+
+def test_longer_shortcut_hides_more_until_the_link_is_full():
+    waits_s = [step(shortcut, 1e7).waits["exchange"] for shortcut in (0, 2, 4, 6)]
+    assert waits_s == sorted(waits_s, reverse=True)
+    assert waits_s[-1] < 0.05 * waits_s[0]
+    slow = step(6, 1e6)
+    assert slow.now.max() >= slow.links.sent.max() / 1e6
+
+
+@pytest.mark.parametrize("rate", [1e6, 1e7, 1e8])
+def test_screening_formula_follows_the_simulator(rate):
+    screened_s = Screen(job_of(4), fleet_of(rate=rate, uneven=False), PLAN).passes_s(PLAN)
+    assert screened_s == pytest.approx(step(4, rate).now.max(), rel=0.1)
+
+
+def test_shape_is_written_with_its_shortcut():
+    shape = job_of(4).model.model_copy(update={"router_bias": False})
+    assert to_transformers(shape)[1]["moe_shortcut"] == 4
