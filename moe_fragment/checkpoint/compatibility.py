@@ -16,7 +16,7 @@ _IGNORED_FIELDS = re.compile(
 )
 """Model configuration fields that may change on resume, because they do not affect the model's outputs."""
 
-_LEGACY_DEFAULTS = {"n_group": 1, "topk_group": 1, "decoder_sparse_step": 1}
+_LEGACY_DEFAULTS = {"n_group": 1, "topk_group": 1, "decoder_sparse_step": 1, "moe_shortcut": 0}
 """Implied values of the FragmentMoe configuration fields that older checkpoints lack."""
 
 _POSITION_LIMIT = "max_position_embeddings"

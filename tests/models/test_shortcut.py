@@ -1,11 +1,14 @@
 """FragmentMoe whose routed experts read the residual stream early."""
 
+import json
+
 import pytest
 import torch
 import torch.nn.functional as F
 
 from moe_fragment.backends.deepspeed.pipeline.partition import partition
 from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, copy_layer, prune_to_stage, run
+from moe_fragment.checkpoint.compatibility import config_mismatch
 from moe_fragment.export.model_code import modeling_fragment_moe as exported
 from moe_fragment.schema import ConfigError
 from tests.models.conftest import TINY, tiny_config
@@ -32,6 +35,16 @@ def test_layer_matches_its_formula(make_model, tokens, shortcut):
 def test_shortcut_changes_no_initial_weight(make_model):
     plain = make_model(**SHORTCUT | {"moe_shortcut": 0})
     torch.testing.assert_close(make_model(**SHORTCUT).state_dict(), plain.state_dict(), rtol=0, atol=0)
+
+
+def test_checkpoint_without_the_field_has_no_shortcut():
+    plain = tiny_config(**SHORTCUT | {"moe_shortcut": 0}).to_dict()
+    saved = json.loads(json.dumps(plain))
+    del saved["moe_shortcut"]
+    assert config_mismatch(saved, plain) == ""
+    assert "moe_shortcut is 0 in the checkpoint, 3" in config_mismatch(
+        saved, tiny_config(**SHORTCUT).to_dict()
+    )
 
 
 def test_generation_is_the_same_with_and_without_a_cache(make_model, tokens):
