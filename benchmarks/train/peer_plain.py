@@ -213,6 +213,8 @@ def check_config(config: FragmentMoeConfig) -> None:
     has_attention = config.qk_norm and not config.attention_bias
     if not (has_router and has_attention and config.num_shared_experts) or config.tie_word_embeddings:
         raise ValueError("the plain model has only the router, attention and embeddings that `init` chooses")
+    if config.moe_shortcut:
+        raise ValueError("the plain model has no shortcut experts")
 
 
 def build_peer(config: FragmentMoeConfig, state: StateDict, *, is_compiled: bool) -> Peer:

@@ -71,8 +71,8 @@ def check_config(config: FragmentMoeConfig) -> None:
     has_only_moe_layers = len(config.moe_layers) == config.num_hidden_layers
     if not (has_only_moe_layers and config.scoring == "sigmoid" and config.num_shared_experts):
         raise ValueError("the torchtitan side needs a sigmoid router and shared experts in every layer")
-    if config.moe_latent_size is not None:
-        raise ValueError("the torchtitan side has no latent experts")
+    if config.moe_latent_size is not None or config.moe_shortcut:
+        raise ValueError("the torchtitan side has no latent experts and no shortcuts")
 
 
 def build_peer(config: FragmentMoeConfig, state: StateDict, *, is_compiled: bool) -> Peer:

@@ -87,7 +87,7 @@ class FragmentMoeDecoderLayer(GradientCheckpointingLayer):
         """
         attention = _Attention(self.input_layernorm, self.self_attn, self.post_attention_layernorm)
         mlp = self.mlp.shared_experts if self.shortcut else self.mlp
-        if cache is None and self._runs_in_blocks() and self._is_causal(attention_mask, len(hidden_BSD)):
+        if cache is None and self._is_causal(attention_mask, len(hidden_BSD)) and self._runs_in_blocks():
             rows = CausalRows(allows_cudnn=token_mask is None and is_avoiding_cudnn())
             if isinstance(mlp, FragmentMoeBlock):
                 return _run_moe_blocks(
