@@ -154,6 +154,11 @@ class Candidate:
         return self.mode.sync.overlaps_interval
 
     @property
+    def overlaps_passes(self) -> bool:
+        """Whether a forward pass runs while the previous micro-batch's backward pass waits for other clusters."""
+        return self.overlap_forward_backward and self.micro_batches > 1 and len(self.batches) > 1
+
+    @property
     def is_requantized(self) -> bool:
         """Whether compressed updates are averaged by a reduce-scatter and an all-gather."""
         is_plain_bf16 = self.codec == "bf16" and not self.has_local_steps and not self.error_feedback

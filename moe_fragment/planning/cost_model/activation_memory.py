@@ -63,7 +63,22 @@ class ActivationMemory:
                 layers if ends_whole else [Usage(dropped, layer.workspace_bytes) for layer in layers]
             )
         peak = max(in_backward, key=sum)
-        return Usage(stage.in_flight * saved + peak.saved_bytes, peak.workspace_bytes)
+        in_flight = stage.in_flight + self._overlapped_share(stage)
+        return Usage(in_flight * saved + peak.saved_bytes, peak.workspace_bytes)
+
+    def _overlapped_share(self, stage: StageLayers) -> float:
+        """Return the share of the layers by which an overlapped forward pass gets ahead of the backward pass.
+
+        The lead is largest at backward's second wait, when forward reaches the dispatch of its second MoE layer. By
+        then, backward has freed the layers that a shortcut bypasses, and forward has run half of them. Interleaved
+        passes take shorter turns, so forward leads by at most one MoE layer.
+        """
+        if not (self.candidate.overlaps_passes and stage.sparse):
+            return 0.0
+        if self.candidate.interleave > 1:
+            return 1 / stage.sparse
+        layers = stage.dense + stage.sparse
+        return min(1.0, 2 / stage.sparse - 1.5 * self.job.model.moe_shortcut / layers)
 
     def wgrad_buffers(self, stage: StageLayers) -> float:
         """Return the extra bytes needed when the experts' weight gradients are computed later than usual.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import replace
 
 from moe_fragment.planning.candidate import Candidate
@@ -22,7 +23,8 @@ def with_best_interleave(job: Job, fleet: Fleet, candidate: Candidate) -> Candid
     """Return `candidate` with as many chunks as shorten its step.
 
     More chunks hide more of the links, but each repeats the host's work and the accumulation of gradients. Both weigh
-    most on fast GPUs, so the fast end of their predicted range decides. A chunk needs a sequence on every rank.
+    most on fast GPUs, so the fast end of their predicted range decides, unless it is bound by the links either way. A
+    chunk needs a sequence on every rank.
     """
     sequences = (
         batch // (stage_ranks(site, candidate) * candidate.micro_batches)
@@ -32,13 +34,18 @@ def with_best_interleave(job: Job, fleet: Fleet, candidate: Candidate) -> Candid
     if most < 2:
         return candidate
     fast = best_case_fleet(fleet)
-    best = candidate
-    best_s = Screen.within_budget(job, fast, best).passes_s(best)
-    for chunks in (*(chunks for chunks in _CHUNKS if chunks < most), most):
+
+    @functools.cache
+    def passes_s(chunks: int, *, is_fast: bool) -> float:
         split = replace(candidate, interleave=chunks)
-        split_s = Screen.within_budget(job, fast, split).passes_s(split)
-        if split_s > (1 - _MIN_GAIN) * best_s:
+        return Screen.within_budget(job, fast if is_fast else fleet, split).passes_s(split)
+
+    best = candidate.interleave
+    for chunks in (*(chunks for chunks in _CHUNKS if chunks < most), most):
+        gain = 1 - passes_s(chunks, is_fast=True) / passes_s(best, is_fast=True)
+        if abs(gain) < _MIN_GAIN:
+            gain = 1 - passes_s(chunks, is_fast=False) / passes_s(best, is_fast=False)
+        if gain < _MIN_GAIN:
             break
-        best = split
-        best_s = split_s
-    return best
+        best = chunks
+    return replace(candidate, interleave=best)

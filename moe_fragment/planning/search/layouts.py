@@ -119,7 +119,7 @@ class Layouts:
             number,
             (c.strategy, c.replicated, c.fragments, c.codec, c.overlap_grad_reduce, c.exchange, c.row_codec),
             (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.expert_parallel, c.delay_wgrad),
-            (c.interleave, c.exchange_every),
+            (c.interleave, c.exchange_every, c.overlap_forward_backward),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
             # Position matters only for a pipeline's layers, and because cluster 0 hosts the asynchronous server.
             cluster_partition(self._job.model, c, cluster) if c.mode.splits_layers else None,

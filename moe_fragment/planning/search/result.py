@@ -210,6 +210,8 @@ class PlanRow:
             words.append(f"{c.warmup_micro_batches} warm-up per link")
         if c.interleave > 1:
             words.append(f"{c.interleave}-way interleaving")
+        if c.overlaps_passes:
+            words.append("overlapped passes")
         if c.expert_parallel:
             words.append("expert parallel")
         if self.job.expert_format is not None:

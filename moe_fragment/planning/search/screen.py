@@ -2,11 +2,12 @@
 
 The search uses it to shortlist candidates; every reported figure comes from the simulator. The estimate assumes that
 link queues are empty, all clusters run at the slowest one's speed, and expert traffic overlaps with compute only if
-micro-batches are split into interleaved chunks, or the model has a shortcut.
+micro-batches are split into interleaved chunks, passes overlap, or the model has a shortcut.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import accumulate, combinations_with_replacement
 
 import numpy as np
@@ -18,8 +19,9 @@ from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes
 from moe_fragment.planning.cost_model.muon import exact_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.simulator.forward_backward_overlap import overlapped_layer_s
 from moe_fragment.planning.simulator.links import Links
-from moe_fragment.planning.simulator.passes import bypassed_dense_layers
+from moe_fragment.planning.simulator.passes import bypassed_dense_layers, passes
 from moe_fragment.planning.simulator.sync import payloads
 from moe_fragment.planning.simulator.sync_work import blocking_work_s, work_s
 from moe_fragment.planning.simulator.traffic import traffic_of
@@ -181,7 +183,23 @@ class Screen:
         return self._syncs[key]
 
     def _exchanges(self, candidate: Candidate) -> float:
-        """Estimate the time that sending tokens or expert weights between clusters adds to a step.
+        """Estimate the time that sending tokens or expert weights between clusters adds to a step."""
+        alone_s = self._exchanges_alone(candidate)
+        if not candidate.overlaps_passes:
+            return alone_s
+        # The first forward and the last backward pass have no partner.
+        unpaired = 1 / candidate.micro_batches
+        return unpaired * alone_s + (1 - unpaired) * self._exchanges_overlapped(candidate)
+
+    def _exchanges_overlapped(self, candidate: Candidate) -> float:
+        """Estimate that time if every backward pass overlaps a forward pass."""
+        stage = passes(self._traffic, replace(candidate, interleave=1), self._links, exchanges=True)[0]
+        together_s = stage["F"].layers * overlapped_layer_s(stage, candidate.interleave)
+        compute_s = float((stage["F"].compute_s + stage["B"].compute_s).max())
+        return candidate.micro_batches * max(0.0, together_s - compute_s)
+
+    def _exchanges_alone(self, candidate: Candidate) -> float:
+        """Estimate that time if forward and backward passes run one after the other.
 
         Pipeline stages use the same links concurrently, so their bytes add up but their latencies overlap. A
         micro-batch may be split into chunks, so that one chunk computes while another communicates. The wait hidden in

@@ -321,16 +321,24 @@ class Search:
         Only promising variants that fit in memory are yielded. Each divides the global batch so that the clusters' step
         times are about equal.
         """
-        for layout in self.layouts.best(fleet, start, every=len(self._fleet.sites) == 1):
+        for layout in self._best_layouts(fleet, start):
             balanced = self._balance(fleet, layout)
             if len(fleet.sites) > 1:
                 if allows(balanced, interleave=MAX_INTERLEAVE):
                     balanced = with_best_interleave(self._job, with_stage_rails(fleet, balanced), balanced)
-                if self._job.overlap_forward_backward and allows(balanced, overlap_forward_backward=True):
-                    balanced = replace(balanced, overlap_forward_backward=True)
                 if self._job.delay_wgrad:
                     balanced = self._if_possible(fleet, balanced, delay_wgrad=self._job.delay_wgrad)
             yield balanced
+
+    def _best_layouts(self, fleet: Fleet, start: Candidate) -> list[Candidate]:
+        """Return the promising layouts. If the job asks for it, those that can overlap their passes do so."""
+        layouts = self.layouts.best(fleet, start, every=len(self._fleet.sites) == 1)
+        overlapped = replace(start, overlap_forward_backward=True)
+        if not (self._job.overlap_forward_backward and len(fleet.sites) > 1 and allows(overlapped)):
+            return layouts
+        others = [layout for layout in layouts if not allows(layout, overlap_forward_backward=True)]
+        fitting = self.layouts.best(fleet, overlapped)
+        return fitting + others if fitting else layouts
 
     def _if_possible(self, fleet: Fleet, candidate: Candidate, **changes: Any) -> Candidate:
         """Return `candidate` with `changes` if the rules allow them and it still fits in memory, or else unchanged."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -149,8 +150,9 @@ class Simulator:
         if self.candidate.mode.splits_layers:
             return PipelineEngine(stages, self.candidate, links, traffic)
         runs = [(stages, batches)]
-        if self.candidate.overlap_forward_backward and exchanges and batches > 1 and len(links.rate) > 1:
-            runs = [([overlap_passes(stages[0], self.candidate.interleave)], batches - 1), (stages, 1)]
+        if self.candidate.overlaps_passes and exchanges:
+            whole = passes(traffic, replace(self.candidate, interleave=1), links, exchanges=True)[0]
+            runs = [([overlap_passes(whole, self.candidate.interleave)], batches - 1), (stages, 1)]
         if not self._skips_repeats:
             return [ReferenceEngine(*run, links, traffic.hop_s, links.trace) for run in runs]
         return [FastEngine(*run, links, traffic.hop_s) for run in runs]

@@ -54,10 +54,23 @@ def test_longer_shortcut_hides_more_until_the_link_is_full():
     assert slow.now.max() >= slow.links.sent.max() / 1e6
 
 
+@pytest.mark.parametrize("overlaps", [False, True])
 @pytest.mark.parametrize("rate", [1e6, 1e7, 1e8])
-def test_screening_formula_follows_the_simulator(rate):
-    screened_s = Screen(job_of(4), fleet_of(rate=rate, uneven=False), PLAN).passes_s(PLAN)
-    assert screened_s == pytest.approx(step(4, rate).now.max(), rel=0.1)
+def test_screening_formula_follows_the_simulator(rate, overlaps):
+    plan = replace(PLAN, overlap_forward_backward=overlaps)
+    screened_s = Screen(job_of(4), fleet_of(rate=rate, uneven=False), plan).passes_s(plan)
+    assert screened_s == pytest.approx(step(4, rate, plan).now.max(), rel=0.1)
+
+
+def test_overlapped_passes_hide_transfers_behind_dense_layers_and_a_shortcut_hides_more():
+    overlapped = replace(PLAN, overlap_forward_backward=True)
+    compute_s = step(0, 1e15).now.max()
+    rate = step(0, 1e15).links.sent.max() / (0.5 * compute_s)
+    alone_s, paired_s, early_s = (
+        step(shortcut, rate, plan).now.max() - compute_s
+        for shortcut, plan in ((0, PLAN), (0, overlapped), (4, overlapped))
+    )
+    assert 0 <= early_s < 0.5 * paired_s < 0.3 * alone_s
 
 
 def test_shape_is_written_with_its_shortcut():
