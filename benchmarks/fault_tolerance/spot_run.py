@@ -29,6 +29,10 @@ MODES: dict[str, dict[str, dict[str, Any]]] = {
     "dispatch": {},
     "replicas": {"experts": {"exchange": "replicas"}, "sync": {"strategy": "diloco", "every": 5}},
     "lora": {},
+    "shortcut": {
+        "experts": {"dispatch_quantization": "int8", "overlap_forward_backward": True},
+        "sync": {"codec": "int8", "requantize": True, "overlap_grad_reduce": True},
+    },
 }
 """The recipe sections of each mode. LoRA dispatches tokens, and its default targets include the routed experts."""
 CHECKPOINT_EVERY = 10
@@ -62,6 +66,8 @@ def write_recipe(home: Path, mode: str, steps: int, storage: str, coordinator: s
     if mode == "lora":
         with mock.patch.dict(os.environ):  # the imports set variables that would rule out warm starts
             recipe = finetune_recipe(home, save_base(home / "base"), **settings)
+    elif mode == "shortcut":
+        recipe = recipe_for(home, model="shortcut", gradient_accumulation_steps=2, **settings)
     else:
         recipe = recipe_for(home, model="qwen3", **settings)
     recipe["topology"]["coordinator"] = coordinator
@@ -193,7 +199,8 @@ class SpotRun:
         newest = {machine.directory.name: machine for machine in machines}
         trained = max(machine.step for machine in newest.values())
         self.platform.unavailable.clear()
-        if self.steps is None or expected < self.steps:
+        # A machine that is lost during its last upload does not resume a run that others have finished.
+        if (self.steps is None or expected < self.steps) and not self.platform.succeeded:
             during_startup()
 
             def resumes() -> list[dict[str, Any]]:
