@@ -10,7 +10,7 @@ One process trains each. A seed fixes the batches, and the initial weights of al
 is constant until a cool-down, so the shorter runs branch from the longest. `plain` also trains for 80 % of each length,
 which gives the rate at which loss is exchanged for steps.
 
-A seed of a variant takes 30 to 60 CPU minutes. Recorded runs are skipped, and several processes may add to one record.
+A seed of a variant takes about 30 CPU minutes. Recorded runs are skipped, and several processes may add to one record.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ VARIANTS = {
     INT4: DESIGN,
     "quarter-width": DESIGNS["few-quarter"],
 }
-LENGTHS = (750, 3000)
-"""The steps of the compared runs. The longer reads the text once."""
+LENGTHS = (500, 2000)
+"""The steps of the compared runs. The longer reads two thirds of the text."""
 _SHORTER = 0.8
 _LEARNING_RATE = 0.0088
 """The rate of the quality study."""

@@ -17,7 +17,7 @@ def test_extra_steps_follow_from_the_slope_of_the_plain_runs():
         {"variant": variant, "seed": seed, "steps": steps, "loss": loss(steps / slowdown, seed)}
         for variant, slowdown in {"plain": 1.0, "shortcut-4": 1.05}.items()
         for seed in range(3)
-        for steps in (600, 750, 2400, 3000)
+        for steps in (400, 500, 1600, 2000)
     ]
     results = extra_steps.compare(pd.DataFrame(rows))
     assert [result["steps"] for result in results] == list(extra_steps.LENGTHS)
