@@ -23,9 +23,12 @@ def run_command(*words: object) -> Any:
 
 
 def write_recipe(
-    directory: Path, data: Path, *, clusters: int, seed: int, settings: Mapping[str, Any]
+    directory: Path, data: Path, *, clusters: int | Path, seed: int, settings: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Replace `directory` with a new project, and return the summary of `init`. `settings` are recipe fields."""
+    """Replace `directory` with a new project, and return the summary of `init`.
+
+    `clusters` is a number of local clusters, or a topology file. `settings` are recipe fields.
+    """
     shutil.rmtree(directory, ignore_errors=True)
     common = {
         "model.architecture": "moe_fragment",
@@ -42,7 +45,6 @@ def write_recipe(
         "train.sample_tokens": 0,
     }
     overrides = [f"{name}={json.dumps(value)}" for name, value in {**common, **settings}.items()]
-    summary: dict[str, Any] = run_command(
-        "init", directory, "--data", data, *["--cluster=cpu"] * clusters, *overrides
-    )
+    fleet = ["--cluster=cpu"] * clusters if isinstance(clusters, int) else [f"--topology={clusters}"]
+    summary: dict[str, Any] = run_command("init", directory, "--data", data, *fleet, *overrides)
     return summary

@@ -57,6 +57,7 @@ METHODS = {
     REPLICATED: Method("plain", _DILOCO, exchange="local"),
     "no overlap": Method("latent", _INT8),
     "interleaving": Method("latent", _INT8, interleave=3),
+    "passes overlapped": Method("latent", _INT8, overlap_forward_backward=True),
     SHORTCUT: Method("shortcut", _INT8),
     "shortcut, passes overlapped": Method("shortcut", _INT8, overlap_forward_backward=True),
 }

@@ -1,0 +1,254 @@
+"""Compare pinned experts with the best replicated model, at equal time on the same four sites and links.
+
+Each site trains about as many parameters in either case. Both sides are tuned alike:
+
+1. A few steps on the four clusters time each candidate.
+2. One process trains each for the steps that fit in a part of the time, and the best of each side at two more rates.
+3. The four clusters train the best of each side for the whole time, and the pinned one also for two thirds of it.
+
+The clusters share this machine, so nothing else may run in stages 1 and 3. Repeat the command to resume.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+import torch
+
+from benchmarks.architecture.recipes import run_command, write_recipe
+from benchmarks.architecture.simulation import Method, simulate
+from benchmarks.architecture.variants import DESIGNS, ONE_SITE, SITES
+from benchmarks.fleet import NAMES, ROOT, answer, command_line, say, table
+from benchmarks.records import Record
+from moe_fragment.observe import RunLog
+from moe_fragment.observe.architecture_results import TUNING_SEED
+from moe_fragment.planning.design import scaling
+from moe_fragment.planning.design.architecture import Design
+from moe_fragment.settings.recipe import Recipe
+
+RECORDED = ROOT / "docs" / "data" / "equal-time.csv"
+PINNED = "pinned"
+REPLICATED = "replicated"
+TIMING = "timing"
+SCREENING = "screening"
+FINAL = "final"
+TARGET_SHARE = 2 / 3
+_RATES = (0.0088, 0.0044, 0.0176)
+"""The first is the rate of the quality study, at which all candidates are screened."""
+_BATCH = 64
+_MICRO_BATCHES = 4
+_EVERY = 3
+_TIMED_STEPS = 3 * _EVERY
+_EVALUATIONS = 10
+_ALL_REDUCE = {"strategy": "allreduce", "codec": "int8", "requantize": True, "overlap_grad_reduce": True}
+_DILOCO = {"strategy": "diloco", "every": _EVERY, "codec": "int4", "outer": {"auto_scale": True}}
+"""The best local steps of `benchmarks.architecture.screening`."""
+_LAYOUTS: dict[str, dict[str, Any]] = {
+    PINNED: {
+        "placement.policy": "even",
+        "experts": {"exchange": "tokens", "dispatch_quantization": "int8", "overlap_forward_backward": True},
+        "train.gradient_accumulation_steps": _MICRO_BATCHES,
+    },
+    REPLICATED: {
+        "placement.policy": "replicated",
+        "experts.exchange": "local",
+        "train.gradient_accumulation_steps": 1,
+    },
+}
+COLUMNS = {
+    "stage": "{stage}",
+    "side": "{side}",
+    "candidate": "{candidate}",
+    "learning rate": "{rate:g}",
+    "steps": "{steps:,}",
+    "time, s": "{time_s:,.0f}",
+    "held-out loss": "{loss:.4f}",
+}
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A model, with the way in which the four sites train it."""
+
+    side: str
+    design: Design
+    has_local_steps: bool = False
+
+
+_LARGE = DESIGNS["few"]
+_SMALL = replace(DESIGNS[ONE_SITE], expansion=2.5)
+CANDIDATES = {
+    "full width": Candidate(PINNED, _LARGE),
+    "full width, shortcut": Candidate(PINNED, replace(_LARGE, shortcut=4)),
+    "half width, shortcut": Candidate(PINNED, replace(_LARGE, latent_size=32, shortcut=4)),
+    "6 layers, shortcut": Candidate(
+        PINNED, replace(_LARGE, num_layers=6, sparse_step=3, expansion=21, shortcut=2)
+    ),
+    "every layer": Candidate(REPLICATED, _SMALL),
+    "every layer, DiLoCo": Candidate(REPLICATED, _SMALL, has_local_steps=True),
+    "few layers": Candidate(REPLICATED, replace(_LARGE, expansion=2)),
+    "6 layers": Candidate(REPLICATED, replace(_SMALL, num_layers=6, expansion=5.6)),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Comparison:
+    """Runs the stages, and skips the runs that `record` has."""
+
+    data: Path
+    out: Path
+    record: Record
+    topology: Path
+    time_s: float
+    screening_share: float
+
+    def run(self) -> None:
+        """Run the three stages. The sides are screened in parallel."""
+        for name in CANDIDATES:
+            self.step_s(name)
+        with ProcessPoolExecutor(2) as processes:
+            replicated, pinned = processes.map(self.tune, (REPLICATED, PINNED))
+        for (name, rate), share in ((replicated, 1.0), (pinned, 1.0), (pinned, TARGET_SHARE)):
+            self._row(FINAL, name, rate, self._steps(name, share))
+
+    def tune(self, side: str) -> tuple[str, float]:
+        """Return the best candidate of a side, and its best learning rate."""
+        torch.set_num_threads(1)
+        names = [name for name, candidate in CANDIDATES.items() if candidate.side == side]
+        best = min(names, key=lambda name: self._screened_loss(name, _RATES[0]))
+        return best, min(_RATES, key=lambda rate: self._screened_loss(best, rate))
+
+    def step_s(self, name: str) -> float:
+        """Return a candidate's step time on the four clusters."""
+        return float(self._row(TIMING, name, _RATES[0], _EVERY + _TIMED_STEPS)["time_s"]) / _TIMED_STEPS
+
+    def _steps(self, name: str, share: float) -> int:
+        return _EVERY * max(1, round(share * self.time_s / self.step_s(name) / _EVERY))
+
+    def _screened_loss(self, name: str, rate: float) -> float:
+        return float(self._row(SCREENING, name, rate, self._steps(name, self.screening_share))["loss"])
+
+    def _row(self, stage: str, name: str, rate: float, steps: int) -> dict[str, Any]:
+        run = {"stage": stage, "side": CANDIDATES[name].side, "candidate": name, "rate": rate, "steps": steps}
+        if not self.record.contains(run):
+            path = self._write_recipe(stage, name, rate, steps)
+            if stage == SCREENING:
+                measured = {"time_s": steps * self.step_s(name), "loss": _simulate(Recipe.load(path))}
+            else:
+                measured = _launch(path, untimed_steps=_EVERY if stage == TIMING else 0)
+            self.record.add([run | measured])
+            say(f"{run}: {measured['time_s']:.0f} s, loss {measured['loss']:.4f}")
+        return next(row for row in self.record.read().to_dict("records") if run.items() <= row.items())
+
+    def _write_recipe(self, stage: str, name: str, rate: float, steps: int) -> Path:
+        candidate = CANDIDATES[name]
+        directory = self.out / "recipes" / f"{stage}-{[*CANDIDATES].index(name)}-{rate:g}-{steps}"
+        settings = {
+            "out": str(self.out),
+            "model.config": candidate.design.config,
+            "model.activation_checkpointing": False,
+            **_LAYOUTS[candidate.side],
+            "sync": _DILOCO if candidate.has_local_steps else _ALL_REDUCE,
+            "fabric.emulate": True,
+            "train.steps": steps,
+            "train.global_batch_size": _BATCH,
+            "train.schedule": "wsd",
+            "train.learning_rate": rate,
+            "train.warmup_steps": scaling.warmup_steps(steps),
+        }
+        if stage == FINAL:
+            settings["train.eval_every"] = _EVERY * math.ceil(steps / _EVALUATIONS / _EVERY)
+        if stage == TIMING:
+            settings["data.eval_sequences"] = _BATCH
+        seed = 0 if stage == FINAL else TUNING_SEED
+        return Path(
+            write_recipe(directory, self.data, clusters=self.topology, seed=seed, settings=settings)["recipe"]
+        )
+
+
+def _write_topology(out: Path, bandwidth: str, rtt: str) -> Path:
+    clusters = [{"name": name, "accelerator": "cpu", "processes": 1} for name in NAMES[:SITES]]
+    links = [{"between": "all", "bandwidth": bandwidth, "rtt": rtt}]
+    out.mkdir(parents=True, exist_ok=True)
+    path = out / "sites.yaml"
+    path.write_text(json.dumps({"clusters": clusters, "links": links}))
+    return path
+
+
+def _simulate(recipe: Recipe) -> float:
+    """Return the held-out loss in one process, which rounds only the updates of local steps."""
+    sync = recipe.sync.fitted(recipe.train.steps, recipe.train.momentum)
+    method = Method()
+    if sync.every > 1:
+        method = Method(
+            every=sync.every,
+            outer_rate=sync.outer.learning_rate,
+            outer_momentum=sync.outer.momentum,
+            codec=str(_DILOCO["codec"]),
+        )
+    return simulate(recipe, method, SITES)
+
+
+def _launch(path: Path, untimed_steps: int) -> dict[str, Any]:
+    """Train on the four clusters. Return the time of the steps, the final loss, and the losses by time."""
+    run_command("launch", path)
+    log = RunLog(Recipe.load(path).run_directory)
+    step_s = log.steps.groupby("step")["step_s"].mean()
+    elapsed_s = step_s.where(step_s.index > untimed_steps, 0.0).cumsum()
+    losses = log.evaluations.groupby("step")["loss"].mean()
+    curve = [(round(elapsed_s[step]), round(loss, 4)) for step, loss in losses.items()]
+    return {"time_s": elapsed_s.iloc[-1], "loss": losses.iloc[-1], "curve": json.dumps(curve)}
+
+
+def time_share(rows: pd.DataFrame) -> float:
+    """Return the share of the replicated model's time in which the pinned model reaches the same final loss.
+
+    The loss is taken to be linear in the logarithm of the time, through the two pinned runs.
+    """
+    final = rows[rows["stage"] == FINAL].sort_values("time_s")
+    short, long = final[final["side"] == PINNED].itertuples()
+    (replicated,) = final[final["side"] == REPLICATED].itertuples()
+    position = (short.loss - replicated.loss) / (short.loss - long.loss)
+    return float(short.time_s * (long.time_s / short.time_s) ** position / replicated.time_s)
+
+
+def main(argv: list[str] | None = None) -> None:
+    parser = command_line("equal_time", __doc__)
+    parser.add_argument("--data", type=Path, help="the folder of text; without it, only print the record")
+    parser.add_argument("--minutes", type=float, default=30, help="the time of a final run")
+    parser.add_argument("--screening-share", type=float, default=0.25, help="of that time, for stage 2")
+    parser.add_argument("--bandwidth", default="6 Mbit/s", help="of each link")
+    parser.add_argument("--rtt", default="10 ms")
+    parser.add_argument("--out", type=Path, default=Path("runs/equal-time"), help="where the runs are kept")
+    parser.add_argument("--record", type=Path, default=RECORDED, help="the CSV file; use one per setting")
+    options = parser.parse_args(argv)
+    if options.data is None and not options.record.exists():
+        parser.error("--data: required to train; write it with `python -m benchmarks.architecture.data`")
+    keys = ["stage", "side", "candidate", "rate", "steps"]
+    record = Record(path=options.record, keys=keys, lock=options.out / "record.lock")
+    if options.data is not None:
+        Comparison(
+            data=options.data,
+            out=options.out.resolve(),
+            record=record,
+            topology=_write_topology(options.out, options.bandwidth, options.rtt),
+            time_s=60 * options.minutes,
+            screening_share=options.screening_share,
+        ).run()
+    rows = record.read()
+    text = table(COLUMNS, rows.to_dict("records"))
+    if (rows["stage"] == FINAL).sum() == 3:
+        text += (
+            f"\n\nThe pinned model reaches the replicated model's loss in {time_share(rows):.2f} of its time."
+        )
+    answer("equal_time", {"rows": rows.fillna("").to_dict("records")}, text, as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()
