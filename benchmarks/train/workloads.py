@@ -35,6 +35,13 @@ _TUTORIAL_SITES = {
     ],
     "links": [{"between": "all", "bandwidth": "25 Gbit/s", "rtt": "30 ms"}],
 }
+_TUTORIAL_MODEL = (
+    "train.steps=50000",
+    "model.config.decoder_sparse_step=6",
+    "model.config.moe_latent_size=1536",
+    "model.config.moe_shortcut=0",
+)
+"""No peer can build a model with a shortcut."""
 _ONE_GPU = ("1xH200",)
 _LORA = (
     "model.lora.r=16",
@@ -91,7 +98,7 @@ def write_recipe(inputs: Path, workload: str) -> Path:
     else:
         sites = inputs / "sites.yaml"
         sites.write_text(json.dumps(_TUTORIAL_SITES))
-        write_pretraining(directory, text, size="60B", topology=sites, overrides=["train.steps=50000"])
+        write_pretraining(directory, text, size="60B", topology=sites, overrides=_TUTORIAL_MODEL)
     return directory / RECIPE_FILE
 
 
@@ -107,6 +114,8 @@ def local_overrides(inputs: Path, out: Path, sizes: Sequence[int], accelerator: 
     overrides.append(f"data.domains.train.files={inputs / 'text' / '0*.txt'}")  # A third is tokenized sooner.
     if len(sizes) > 1:
         topology["links"] = [{"between": "all", "bandwidth": "400 Gbit/s", "rtt": "0.1 ms"}]
+        # Micro-batches are timed one by one, and these links leave nothing to hide.
+        overrides += ["experts.overlap_forward_backward=false", "sync.overlap_grad_reduce=false"]
     else:
         overrides += ["placement={}", "experts={}", "sync={}"]
     if max(sizes) == 1:

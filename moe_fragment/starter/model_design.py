@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -10,7 +11,15 @@ from typing import Any
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.design import scaling
 from moe_fragment.planning.design.architecture import MAX_PARAMETERS, MIN_PARAMETERS, Design
-from moe_fragment.planning.design.comparison import DesignPlanner, PlannedDesign, narrower_designs
+from moe_fragment.planning.design.comparison import (
+    DISPATCH_OPTIONS,
+    OVERLAPPED_REDUCE,
+    DesignPlanner,
+    LinkOption,
+    PlannedDesign,
+    narrower_designs,
+    with_shortcuts,
+)
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.preference import NEARLY_AS_FAST
@@ -27,8 +36,8 @@ from moe_fragment.units import format_count
 _PATTERN_FIELDS = ("decoder_sparse_step", "moe_latent_size")
 _FIRST_GUESS = 1e9
 _PARAMETERS_PER_TOKEN = 256
-_SIZE_ROUNDS = 4
-_SIZE_TOLERANCE = 1.15
+_SIZE_STEP = 1.5
+"""The ratio of neighbouring sizes that are compared for a budget."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,13 +55,16 @@ class ModelDesigner:
     given: Mapping[str, Any]
     """The fields of `model.config` that the user has set."""
     budget: Budget | None
+    has_given_layout: bool = False
+    """Whether the user has decided the placement and the dispatch, so that no plan is applied."""
 
     def for_size(self, parameters: float) -> PlannedDesign:
         """Return the best design of this size. Raises `ConfigError` if none fits in memory."""
-        if (found := self._choose(parameters)) is not None:
-            return found
         plain = self._plain(parameters)
         planner = self._planner(plain)
+        designs = self._designs(plain)
+        if (found := planner.choose(designs) or planner.pipeline(designs[0])) is not None:
+            return found
         failure = describe_failure(planner.job, self.fleet, planner.scope)
         if self.sync is None:
             failure += (
@@ -61,48 +73,36 @@ class ModelDesigner:
         raise ConfigError(f"--size: with {format_count(parameters)} parameters, {failure}")
 
     def for_budget(self) -> PlannedDesign:
-        """Return the largest design that fits in memory, and for which the budget and the text give enough tokens."""
+        """Return the design of any size with the lowest estimated loss when the budget is spent."""
         # A large vocabulary must not take most of the smallest model.
         floor = max(MIN_PARAMETERS, _PARAMETERS_PER_TOKEN * (self.vocab_size or 0))
-        parameters = max(floor, _FIRST_GUESS)
-        ceiling = MAX_PARAMETERS
-        best = None
-        rounds = 0
-        while rounds < _SIZE_ROUNDS:
-            found = self._choose(parameters)
-            if found is None:
-                if parameters <= floor:
-                    return self.for_size(parameters)
-                ceiling = parameters = max(floor, parameters / 1.5)
-                continue
-            best = found
-            rounds += 1
-            wanted = min(ceiling, max(floor, parameters * self._growth(found)))
-            if 1 / _SIZE_TOLERANCE < wanted / parameters < _SIZE_TOLERANCE:
-                break
-            parameters = wanted
-        assert best is not None
-        return best
+
+        @functools.cache
+        def best(rung: int) -> PlannedDesign | None:
+            parameters = floor * _SIZE_STEP**rung
+            found = self._for_budget(parameters) if floor <= parameters <= MAX_PARAMETERS else []
+            return max(filter(self._has_enough_tokens, found), key=self._progress, default=None)
+
+        first = max(0, round(math.log(self._first_size(floor) / floor, _SIZE_STEP)))
+        rung = next((rung for rung in range(first, -1, -1) if best(rung)), 0)
+        for direction in (-1, 1):
+            while self._progress(best(rung + direction)) > self._progress(best(rung)):
+                rung += direction
+        return best(rung) or self.for_size(floor)
 
     def tokens(self, chosen: PlannedDesign) -> float | None:
         """Return the tokens that the budget affords and the text provides, or None without a budget."""
         return None if self.budget is None else min(self.budget.tokens(chosen.row), self._available_tokens)
 
     def notes(self, chosen: PlannedDesign) -> Iterator[str]:
-        """Say if a smaller replicated model or a pipeline is expected to be clearly better than `chosen`."""
+        """Compare `chosen` with the best replicated model, and say if a pipeline is expected to be clearly better."""
         is_given = self._has_given_pattern or self.given.get("moe_shortcut")
         if is_given or chosen.fits_every_cluster or len(self.fleet.sites) == 1:
             return
-        plain = replace(chosen.design, sparse_step=1, latent_size=None, shortcut=0)
+        plain = chosen.design.plain
         planner = self._planner(plain)
-        smaller = planner.replicated(plain)
-        if smaller and NEARLY_AS_FAST * smaller.burden < chosen.burden:
-            shape = smaller.design.shape
-            yield (
-                f"a model of {format_count(count(shape).total)} parameters, which every cluster holds whole, is "
-                f"estimated to reach the same loss {smaller.speedup_over(chosen):.1f} times as fast; for that, add "
-                f"to init model.config.num_experts={shape.num_experts}"
-            )
+        if (smaller := planner.replicated(plain)) and not chosen.row.candidate.replicates_model:
+            yield _compare_with_replicated(chosen, smaller)
         if chosen.is_pipeline:
             return
         # This is the plan that the override gives. It is no pipeline if that would save only minutes.
@@ -128,11 +128,34 @@ class ModelDesigner:
     def _available_tokens(self) -> float:
         return scaling.MAX_EPOCHS * (self.tokens_per_epoch or math.inf)
 
-    def _growth(self, found: PlannedDesign) -> float:
-        """Return the factor by which a model must grow to get the optimal number of tokens per parameter."""
+    def _first_size(self, floor: float) -> float:
+        """Return the size that gets the optimal number of tokens, if it trains as efficiently as a small model."""
         assert self.budget is not None
-        optimal = scaling.optimal_tokens(found.design.shape)
-        return min(math.sqrt(self.budget.tokens(found.row) / optimal), self._available_tokens / optimal)
+        parameters = max(floor, _FIRST_GUESS)
+        plain = self._plain(parameters)
+        if (small := self._planner(plain).plan(plain)) is None:
+            return parameters
+        optimal = scaling.optimal_tokens(plain.shape)
+        growth = min(math.sqrt(self.budget.tokens(small.row) / optimal), self._available_tokens / optimal)
+        return min(MAX_PARAMETERS, parameters * growth)
+
+    def _for_budget(self, parameters: float) -> list[PlannedDesign]:
+        """Return the best designs with the width and the depth of this size, if the text suffices for it."""
+        plain = self._plain(parameters)
+        if self._available_tokens < scaling.optimal_tokens(plain.shape):
+            return []
+        planner = self._planner(plain)
+        if "num_experts" in self.given:
+            return list(filter(None, [planner.choose(self._designs(plain))]))
+        return planner.choose_with_any_experts(self._designs(plain))
+
+    def _has_enough_tokens(self, found: PlannedDesign) -> bool:
+        return (self.tokens(found) or 0) >= scaling.MIN_TOKENS_SHARE * scaling.optimal_tokens(
+            found.design.shape
+        )
+
+    def _progress(self, found: PlannedDesign | None) -> float:
+        return found.progress(self.tokens(found) or 0) if found else 0.0
 
     def _plain(self, parameters: float) -> Design:
         return Design.of_size(
@@ -155,17 +178,14 @@ class ModelDesigner:
             )
         return replace(plain, sparse_step=step, latent_size=latent_size)
 
-    def _choose(self, parameters: float) -> PlannedDesign | None:
-        plain = self._plain(parameters)
-        designs = list(narrower_designs(plain))
-        if self._has_given_pattern:
-            designs = [self._with_given_pattern(plain)]
-        if shortcut := self.given.get("moe_shortcut"):
-            designs = _with_shortcut(designs, shortcut)
+    def _designs(self, plain: Design) -> list[Design]:
+        """Return the variants of `plain` that agree with the user's fields, the simplest first."""
+        designs = [self._with_given_pattern(plain)] if self._has_given_pattern else [*narrower_designs(plain)]
+        if (shortcut := self.given.get("moe_shortcut")) is not None:
+            designs = _with_given_shortcut(designs, shortcut)
         if "num_experts" in self.given:
-            designs = [design.with_experts(self.given["num_experts"]) for design in designs[:1]]
-        planner = self._planner(plain)
-        return planner.choose(designs) or planner.pipeline(designs[0])
+            designs = [designs[0].with_experts(self.given["num_experts"])]
+        return with_shortcuts(designs) if shortcut is None else designs
 
     def _planner(self, plain: Design) -> DesignPlanner:
         scope = Scope(
@@ -174,15 +194,36 @@ class ModelDesigner:
             placements="common",
             sync=self.sync,
         )
-        return DesignPlanner(self.workload(plain), self.fleet, scope)
+        # The cost model does not describe CPUs well enough to trade anything for their speed.
+        has_cpus = any(site.accelerator == "cpu" for site in self.fleet.sites)
+        prefers_first = has_cpus or self.has_given_layout
+        return DesignPlanner(self.workload(plain), self.fleet, scope, self._options, prefers_first)
+
+    @property
+    def _options(self) -> tuple[LinkOption, ...]:
+        if self.has_given_layout or self.object_store:
+            return ()
+        return DISPATCH_OPTIONS if self.sync else (OVERLAPPED_REDUCE, *DISPATCH_OPTIONS)
 
 
-def _with_shortcut(designs: Sequence[Design], shortcut: int) -> list[Design]:
+def _with_given_shortcut(designs: Sequence[Design], shortcut: int) -> list[Design]:
     """Give the shortcut to the designs whose MoE layers are far enough apart. Raise `ConfigError` if none are."""
+    if possible := with_shortcuts(designs, [shortcut]):
+        return possible
     longest = max(design.sparse_step for design in designs)
-    if shortcut > longest:
-        raise ConfigError(
-            f"model.config.moe_shortcut: expected at most {longest}, the distance between MoE layers, got {shortcut}; "
-            f"lower it, or set model.config.decoder_sparse_step={shortcut}"
-        )
-    return [replace(design, shortcut=shortcut) for design in designs if design.sparse_step >= shortcut]
+    raise ConfigError(
+        f"model.config.moe_shortcut: expected at most {longest}, the distance between MoE layers, got {shortcut}; "
+        f"lower it, or set model.config.decoder_sparse_step={shortcut}"
+    )
+
+
+def _compare_with_replicated(chosen: PlannedDesign, smaller: PlannedDesign) -> str:
+    shape = smaller.design.shape
+    model = f"a model of {format_count(count(shape).total)} parameters, which every cluster holds whole,"
+    speedup = smaller.speedup_over(chosen)
+    if speedup < 1:
+        return f"{model} is estimated to take {1 / speedup:.1f} times as long to reach the same loss"
+    return (
+        f"{model} is estimated to reach the same loss {speedup:.1f} times as fast; for that, add to init "
+        f"model.config.num_experts={shape.num_experts}"
+    )

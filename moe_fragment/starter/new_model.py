@@ -183,18 +183,25 @@ def _designer(recipe: Recipe, request: Request, sample: LengthSample) -> ModelDe
         vocab_size=len(run_tokenizer(recipe.data)) if has_tokenizer else given.get("vocab_size"),
         given=given,
         budget=request.budget,
+        has_given_layout=request.sets_layout,
     )
 
 
 def _add_design(fields: dict[str, Any], chosen: PlannedDesign, request: Request, recipe: Recipe) -> None:
-    """Write the architecture into a recipe's `fields`, with the quantization that its plan assumes."""
+    """Write the architecture into a recipe's `fields`, with the quantization and the overlap that its plan assumes."""
     config = dict(chosen.design.config)
     if request.sets("data.sequence_length"):
         config["max_position_embeddings"] = recipe.data.sequence_length
     fields["model"]["config"] = config
+    if request.sets_layout:
+        return
     row = chosen.row
-    if row.candidate.sends_tokens and row.job.dispatch_quantization != "none" and not request.sets_layout:
-        fields["experts"] = {"dispatch_quantization": row.job.dispatch_quantization}
+    if row.candidate.sends_tokens and row.job.dispatch_quantization != "none":
+        fields.setdefault("experts", {})["dispatch_quantization"] = row.job.dispatch_quantization
+    if row.candidate.overlaps_passes:
+        fields.setdefault("experts", {})["overlap_forward_backward"] = True
+    if row.candidate.overlap_grad_reduce and not request.sets("sync"):
+        fields.setdefault("sync", {})["overlap_grad_reduce"] = True
 
 
 def _within_budget(proposal: Proposal, request: Request, budget: Budget) -> Proposal:
@@ -258,7 +265,7 @@ def _length_warnings(proposal: Proposal) -> Iterator[str]:
             f"the run reads its {format_count(per_epoch)} tokens {tokens / per_epoch:,.0f} times, but more than "
             f"{scaling.MAX_EPOCHS} passes gain little; add text, or shorten the run"
         )
-    if tokens < scaling.optimal_tokens(row.job.model) / 2:
+    if tokens < scaling.MIN_TOKENS_SHARE * scaling.optimal_tokens(row.job.model):
         active = count(row.job.model).active_without_embedding
         yield (
             f"the run has {format_count(tokens)} tokens, or {tokens / active:.2g} per active parameter; with fewer "

@@ -60,6 +60,24 @@ def test_eight_latent_layers_send_under_a_tenth_of_plain_dispatch():
     assert dispatch_bytes(narrow.shape, clusters=4, quantization="none") == pytest.approx(expected, rel=0.005)
 
 
+def test_compute_goes_furthest_at_the_optimal_tokens_per_parameter():
+    shape = Design.of_size(30e9).shape
+    active = count(shape).active_without_embedding
+    shares = [
+        scaling.equivalent_flops(shape, ratio * active) / (6 * ratio * active**2) for ratio in (2, 20, 200)
+    ]
+
+    def reducible_loss(parameters, tokens):
+        """The fit of arXiv:2404.10102."""
+        return 482.01 / parameters**0.3478 + 2085.43 / tokens**0.3658
+
+    assert shares[1] == pytest.approx(1)
+    for ratio, share in ((2, shares[0]), (200, shares[2])):
+        best_size = active * (share * ratio / 20) ** 0.5
+        expected = reducible_loss(best_size, 20 * best_size)
+        assert reducible_loss(active, ratio * active) == pytest.approx(expected, rel=0.02)
+
+
 def test_laws_reproduce_the_settings_of_deepseek_llm_7b():
     """It was trained on 2T tokens at 4.2e-4, in batches of 2,304 sequences of 4,096 tokens."""
     shape = ModelShape(

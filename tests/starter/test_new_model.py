@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.data.tokenizer import load_tokenizer
+from moe_fragment.observe import RunLog
+from moe_fragment.planning.design import quality
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.planned_recipe import written_fields
 from tests.starter.workspace import BUCKET, GRANITE
@@ -51,8 +53,11 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
     assert recipe.model.config["decoder_sparse_step"] > 1
     assert recipe.model.config["moe_latent_size"] < recipe.model.config["hidden_size"]
     assert (recipe.experts.exchange, recipe.experts.dispatch_quantization) == ("tokens", "int8")
+    assert recipe.model.config["moe_shortcut"]
+    assert recipe.experts.overlap_forward_backward
     assert "not exact" in out
-    assert recipe.model.activation_checkpointing == 0.75
+    assert "which every cluster holds whole, is estimated to take" in out
+    assert recipe.model.activation_checkpointing is False
     assert recipe.model.compile
     assert recipe.train.optimizer == "muon"
     assert written_fields(recipe)["sync"] == {"strategy": "allreduce", "codec": "int8", "requantize": True}
@@ -67,19 +72,36 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
 
 
 @slow
-def test_given_shortcut_gets_layers_far_enough_apart_and_a_shorter_step(run):
+def test_shortcut_is_chosen_only_where_it_saves_more_time_than_it_costs(run, monkeypatch):
     def time_s(name, *overrides):
+        pattern = ("model.config.decoder_sparse_step=6", "model.config.moe_latent_size=768")
         words = ("init", name, "--data=text.jsonl", "--size=60B", four_sites("10 Gbit/s"), LONG, "--json")
-        return json.loads(run(*words, *overrides).out)["time_s"]
+        return json.loads(run(*words, *pattern, *overrides).out)["time_s"]
 
-    with_shortcut_s = time_s("early", "model.config.moe_shortcut=4")
-    config = Recipe.load("early").model.config
-    assert (config["moe_shortcut"], config["decoder_sparse_step"]) == (4, 6)
-    pattern = [
-        f"model.config.{name}={config.get(name, 'null')}"
-        for name in ("decoder_sparse_step", "moe_latent_size")
-    ]
-    assert with_shortcut_s < 0.95 * time_s("plain", *pattern)
+    speedup = time_s("plain", "model.config.moe_shortcut=0") / time_s("chosen")
+    assert Recipe.load("plain").model.config["moe_shortcut"] == 0
+    assert speedup > 1 + quality.extra_steps(Recipe.load("chosen").model.config["moe_shortcut"]) > 1
+    monkeypatch.setattr(quality, "_EXTRA_STEPS_BY_SHORTCUT", {0: 0.0, 2: 0.5, 4: 0.5})
+    time_s("costly")
+    assert "moe_shortcut" not in Recipe.load("costly").model.config
+
+
+@slow
+def test_design_with_a_given_shortcut_learns(run):
+    measured = {"matmul_tflops": 0.05, "as_of": "2027-01-01"}
+    cpu = {"accelerator": "cpu", "processes": 1, "memory": "120 MB", "measured": measured}
+    clusters = [{"name": name, **cpu} for name in "ab"]
+    links = [{"between": "all", "bandwidth": "20 Mbit/s", "rtt": "100 ms"}]
+    Path("sites.yaml").write_text(json.dumps({"clusters": clusters, "links": links}))
+    model = ("model.config.num_hidden_layers=12", "model.config.moe_shortcut=4")
+    train = ("train.steps=12", "train.global_batch_size=16", "train.sample_tokens=0")
+    run(*NEW, "--size=4M", "--topology=sites.yaml", *model, *train)
+    recipe = Recipe.load("new")
+    assert (recipe.model.config["moe_shortcut"], recipe.model.config["decoder_sparse_step"]) == (4, 6)
+    assert (recipe.placement.policy, recipe.experts.dispatch_quantization) == ("even", "int8")
+    run("launch", "new")
+    losses = RunLog(recipe.run_directory).steps.groupby("step")["loss"].mean()
+    assert losses.iloc[-1] < 0.7 * losses.iloc[0]
 
 
 def summary(out):
@@ -92,7 +114,7 @@ def test_run_of_weeks_keeps_milestones_and_is_told_what_a_lost_site_costs(run):
     lines = summary(out)
     train = Recipe.load("new").train
     days = int(re.match(r"about (\d+) d", lines["time"])[1])
-    assert days >= 14
+    assert 10 <= days <= 21
     assert 1 <= 24 * days * train.eval_every / train.steps <= 3, "hours between evaluations"
     assert re.search(r"about [01]% of the run", lines["eval"])
     count, size_gb = map(int, re.match(r"(\d+) older .* up to (\d+) GB of disk", lines["keeps"]).groups())
@@ -234,9 +256,26 @@ def test_small_model_is_warned_of_local_steps(run):
     assert "local steps can cost more loss than the experts gain" in result.err
 
 
+@pytest.fixture
+def ample_text(monkeypatch):
+    for module in ("starter.pretraining", "train.preflight.data_lengths"):
+        monkeypatch.setattr(f"moe_fragment.{module}.training_sequences", lambda *_: 1e10)
+
+
 @slow
-def test_budget_decides_the_size_and_is_kept(run, monkeypatch):
-    monkeypatch.setattr("moe_fragment.starter.pretraining.training_sequences", lambda *_: 1e10)
+@pytest.mark.usefixtures("ample_text")
+@pytest.mark.parametrize(("bandwidth", "placement"), [("1 Gbit/s", "replicated"), ("25 Gbit/s", "even")])
+def test_deadline_gets_pinned_experts_only_where_they_win(run, bandwidth, placement):
+    written = json.loads(run(*NEW, "--budget=14d", four_sites(bandwidth), "--json").out)
+    recipe = Recipe.load("new")
+    assert recipe.placement.policy == placement
+    assert not recipe.mode.splits_layers
+    assert 13.5 < written["time_s"] / 86400 <= 14
+
+
+@slow
+@pytest.mark.usefixtures("ample_text")
+def test_budget_decides_the_size_and_is_kept(run):
     sizes = []
     for name, budget in (("small", 100), ("large", 1000)):
         options = ("--data=text.jsonl", "--cluster=8xH100", f"--budget={budget}USD", "--json")

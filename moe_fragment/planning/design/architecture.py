@@ -107,6 +107,11 @@ class Design:
         return self.hidden_size / (self.latent_size or self.hidden_size)
 
     @property
+    def plain(self) -> Design:
+        """The design of the same size with full-width experts in every layer."""
+        return replace(self, sparse_step=1, latent_size=None, shortcut=0)
+
+    @property
     def context(self) -> int:
         """The default sequence length. At twice the hidden size, attention is a small part of the computation."""
         return int(min(_MAX_CONTEXT, max(_MIN_CONTEXT, 2 ** int(math.log2(2 * self.hidden_size)))))

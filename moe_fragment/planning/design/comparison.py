@@ -2,16 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from moe_fragment.planning.design import scaling
 from moe_fragment.planning.design.architecture import MIN_EXPANSION, Design
-from moe_fragment.planning.design.quality import MIN_MOE_LAYERS, NARROWINGS, SPARSE_STEPS, leverage
+from moe_fragment.planning.design.quality import MIN_MOE_LAYERS, NARROWINGS, SHORTCUTS, SPARSE_STEPS, leverage
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.preference import NEARLY_AS_FAST, burden
+from moe_fragment.planning.search.preference import CODEC_CONCESSION, NEARLY_AS_FAST, burden, concession
 from moe_fragment.planning.search.recommend import Scope, rank_plans
 from moe_fragment.planning.search.result import PlanRow
+
+
+@dataclass(frozen=True)
+class LinkOption:
+    """A field of `Job` that shortens the waits for the links."""
+
+    field: str
+    value: object
+    min_speedup: float
+    """The gain that is worth its memory or its rounding."""
+
+
+OVERLAPPED_REDUCE = LinkOption("overlap_grad_reduce", True, 1.01)
+DISPATCH_OPTIONS = (
+    LinkOption("overlap_forward_backward", True, 1.01),
+    LinkOption("dispatch_quantization", "int8", CODEC_CONCESSION),
+)
 
 
 @dataclass(frozen=True)
@@ -24,7 +43,25 @@ class PlannedDesign:
     @property
     def burden(self) -> float:
         """The plan's burden for as much progress as a dense model makes with one token. Lower is better."""
-        return burden(self.row) / leverage(self.design)
+        return burden(self.row) / self._worth
+
+    @property
+    def _worth(self) -> float:
+        """The design's leverage, and half of what the plan gains at the fast end of its predicted range.
+
+        A model outlasts the prediction, so it must also suit GPUs that turn out faster, and hide less of the links.
+        """
+        speedup = self.row.best_case.useful_tokens_per_s / self.row.useful_tokens_per_s
+        return leverage(self.design) * math.sqrt(speedup)
+
+    @property
+    def handicap(self) -> float:
+        """The factor by which this must be better than a replicated model with experts in every layer.
+
+        The estimates of quality are rough, and such a model loses no experts with a cluster.
+        """
+        is_simple = self.design == self.design.plain and self.row.candidate.replicates_model
+        return 1.0 if is_simple else NEARLY_AS_FAST
 
     @property
     def fits_every_cluster(self) -> bool:
@@ -36,9 +73,14 @@ class PlannedDesign:
         """Whether the plan divides the layers among the clusters."""
         return self.row.candidate.mode.splits_layers
 
+    def progress(self, tokens: float) -> float:
+        """Estimate the FLOPs that a dense model needs for the loss after `tokens`, less concessions and handicap."""
+        flops = scaling.equivalent_flops(self.design.shape, tokens / self.row.penalty.tokens_factor)
+        return flops * self._worth / (concession(self.row) * self.handicap)
+
     def speedup_over(self, other: PlannedDesign) -> float:
         """Estimate how many times as fast as `other` this design reaches the same loss."""
-        speeds = [each.row.useful_tokens_per_s * leverage(each.design) for each in (self, other)]
+        speeds = [each.row.useful_tokens_per_s * each._worth for each in (self, other)]
         return speeds[0] / speeds[1]
 
 
@@ -52,6 +94,27 @@ def narrower_designs(plain: Design) -> Iterator[Design]:
             yield replace(plain, sparse_step=step, latent_size=plain.hidden_size // narrowing)
 
 
+def with_shortcuts(designs: Iterable[Design], shortcuts: Sequence[int] = SHORTCUTS) -> list[Design]:
+    """Return each design with each of the `shortcuts` for which its MoE layers are far enough apart."""
+    return [
+        replace(design, shortcut=shortcut)
+        for design in designs
+        for shortcut in shortcuts
+        if shortcut <= design.sparse_step
+    ]
+
+
+def _halved_expansions(design: Design) -> Iterator[float]:
+    expansion = design.expansion
+    yield expansion
+    while (expansion := expansion / 2) >= MIN_EXPANSION:
+        yield expansion
+
+
+def _preferred(plans: Iterable[PlannedDesign | None]) -> PlannedDesign | None:
+    return min(filter(None, plans), key=lambda found: found.handicap * found.burden, default=None)
+
+
 @dataclass(frozen=True)
 class DesignPlanner:
     """Plans one workload with different designs in place of its model."""
@@ -59,29 +122,39 @@ class DesignPlanner:
     job: Job
     fleet: Fleet
     scope: Scope
+    options: tuple[LinkOption, ...] = ()
+    """What `choose` may add to the job."""
+    prefers_first: bool = False
+    """Whether `choose` takes the first design without a comparison, if every cluster can hold it."""
 
-    def plan(self, design: Design) -> PlannedDesign | None:
+    def plan(self, design: Design, options: Iterable[LinkOption] = ()) -> PlannedDesign | None:
         """Return a design with its preferred plan, or None if it does not fit."""
-        job = self.job.model_copy(update={"model": design.shape})
+        fields = {option.field: option.value for option in options}
+        job = self.job.model_copy(update={"model": design.shape, **fields})
         rows = rank_plans(job, self.fleet, self.scope)
         return PlannedDesign(design, rows[0]) if rows else None
 
     def choose(self, designs: Sequence[Design]) -> PlannedDesign | None:
-        """Return the best of `designs`, or None if none fits. The first is kept if it is nearly as good.
-
-        Tokens are dispatched in int8 if the job leaves them unquantized, and that is clearly better.
-        """
+        """Return the design that reaches the same loss soonest, with the options that it needs. None if none fits."""
         first = self.plan(designs[0])
-        if len(self.fleet.sites) == 1 or (first and first.fits_every_cluster):
+        if len(self.fleet.sites) == 1 or (self.prefers_first and first and first.fits_every_cluster):
             return first
-        quantized = self
-        if self.job.dispatch_quantization == "none":
-            quantized = replace(self, job=self.job.model_copy(update={"dispatch_quantization": "int8"}))
-        best = min(filter(None, map(quantized.plan, designs)), key=lambda found: found.burden, default=None)
-        if best is None:
-            return first
-        preferred = filter(None, (first, self.plan(best.design), best))
-        return next(found for found in preferred if found.burden <= NEARLY_AS_FAST * best.burden)
+        pinning = replace(self, scope=replace(self.scope, placements="dispatch"))
+        best = pinning._best(designs)
+        return _preferred([first, best and pinning._without_needless_options(best)])
+
+    def choose_with_any_experts(self, designs: Sequence[Design]) -> list[PlannedDesign]:
+        """Return the choice with as many experts as fit in device memory, and the best replicated model."""
+        found = []
+        for expansion in _halved_expansions(designs[0]):
+            if chosen := self.choose([replace(design, expansion=expansion) for design in designs]):
+                found.append(chosen)
+                if chosen.fits_every_cluster:
+                    return found
+                if not chosen.row.candidate.offload:
+                    break
+        replicated = self.replicated(designs[0])
+        return [*found, replicated] if replicated else found
 
     def pipeline(self, plain: Design) -> PlannedDesign | None:
         """Return `plain` with its best pipeline across the clusters, if any fits."""
@@ -91,10 +164,29 @@ class DesignPlanner:
     def replicated(self, plain: Design) -> PlannedDesign | None:
         """Return the best model that every cluster holds whole: `plain`, or one with fewer experts."""
         planner = replace(self, scope=replace(self.scope, placements="replicated"))
-        found = []
-        design = plain
-        while design is plain or design.expansion >= MIN_EXPANSION:
-            if (planned := planner.plan(design)) is not None:
-                found.append(planned)
-            design = replace(design, expansion=design.expansion / 2)
-        return min(found, key=lambda planned: planned.burden, default=None)
+        return _preferred(planner.plan(replace(plain, expansion=each)) for each in _halved_expansions(plain))
+
+    def _best(self, designs: Sequence[Design]) -> PlannedDesign | None:
+        """Return the best design with all options. Shorter shortcuts are planned if they win at equal speed."""
+        longest: dict[Design, PlannedDesign | None] = {}
+        best = None
+        for design in sorted(designs, key=lambda design: -design.shortcut):
+            pattern = replace(design, shortcut=0)
+            if pattern not in longest:
+                longest[pattern] = self.plan(design, self.options)
+                best = _preferred([best, longest[pattern]])
+            elif (
+                (faster := longest[pattern]) and best and replace(faster, design=design).burden < best.burden
+            ):
+                best = _preferred([best, self.plan(design, self.options)])
+        return best
+
+    def _without_needless_options(self, best: PlannedDesign) -> PlannedDesign:
+        kept = self.options
+        for option in self.options:
+            others = tuple(other for other in kept if other != option)
+            without = self.plan(best.design, others)
+            if without and without.burden <= option.min_speedup * best.burden:
+                kept = others
+                best = without
+        return best

@@ -9,10 +9,14 @@ from moe_fragment.planning.shape import ModelShape
 
 TOKENS_PER_PARAMETER = 20
 """Compute-optimal tokens per parameter of a dense model (arXiv:2203.15556). An MoE needs as many per active one."""
+MIN_TOKENS_SHARE = 0.5
+"""A run with less than this share of those tokens is too short for its model."""
 MAX_EPOCHS = 4
 """Up to this many epochs are nearly as good as new text (arXiv:2305.16264)."""
 SOURCE = "arXiv:2401.02954"
 """DeepSeek LLM, whose equation 1 gives the best batch size and learning rate for a number of FLOPs."""
+_LOSS_EXPONENT = 0.36
+"""The reducible loss falls with the parameters and with the tokens to about this power (arXiv:2404.10102)."""
 _MIN_STEPS = 2000
 _MAX_WARMUP_STEPS = 2000
 _WARMUP_FRACTION = 0.05
@@ -25,6 +29,12 @@ _FINAL_RATE = 0.1
 def optimal_tokens(shape: ModelShape) -> float:
     """Return the training tokens that make the best use of compute for a model of this size."""
     return TOKENS_PER_PARAMETER * count(shape).active_without_embedding
+
+
+def equivalent_flops(shape: ModelShape, tokens: float) -> float:
+    """Return the FLOPs with which a model of the best size reaches the loss of this one after `tokens`."""
+    imbalance = math.cosh(_LOSS_EXPONENT / 2 * math.log(tokens / optimal_tokens(shape)))
+    return float(6 * count(shape).active_without_embedding * tokens * imbalance ** (-2 / _LOSS_EXPONENT))
 
 
 def batch_tokens(shape: ModelShape, sequence_length: int, tokens: float) -> float:

@@ -27,6 +27,12 @@ def quantization_concession(quantization: str | None) -> float:
     return _QUANTIZATION_CONCESSIONS.get(quantization or "none", 1.0)
 
 
+def concession(row: PlanRow) -> float:
+    """Return the product of a plan's concessions."""
+    replicas = _REPLICAS_CONCESSION if row.candidate.uses_replicas else 1.0
+    return replicas * quantization_concession(row.job.expert_quantization)
+
+
 def burden(row: PlanRow) -> float:
     """Return the seconds per useful token, raised for paid traffic and for concessions. Lower is better.
 
@@ -34,7 +40,4 @@ def burden(row: PlanRow) -> float:
     """
     rent = row.rent_usd_per_hour
     cost_factor = 1 + row.traffic_usd_per_hour / rent if rent else 1.0
-    concession = quantization_concession(row.job.expert_quantization)
-    if row.candidate.uses_replicas:
-        concession *= _REPLICAS_CONCESSION
-    return concession * math.sqrt(cost_factor) / row.useful_tokens_per_s
+    return concession(row) * math.sqrt(cost_factor) / row.useful_tokens_per_s

@@ -83,6 +83,8 @@ def fields_with_plan(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
     # `train.overlap: auto` may resolve differently for the plan's layout.
     keeps_sync = candidate == replace(as_written, overlap_grad_reduce=candidate.overlap_grad_reduce)
     sync = written_fields(recipe).get("sync", {}) if keeps_sync else None
+    if sync and not candidate.overlap_grad_reduce:
+        sync.pop("overlap_grad_reduce", None)  # The plan has no memory for its buckets.
     sections = to_standard(recipe_sections(row, topology, written, sync))
     if "bf16" in written:
         sections["deepspeed"]["config"]["bf16"] = written["bf16"]  # keeps `auto`

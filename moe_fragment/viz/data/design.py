@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pandas as pd
@@ -44,8 +44,7 @@ class Sites:
 
 def plan_designs(design: Design, sites: Sites) -> dict[str, PlannedDesign | None]:
     """Return the best plan of `design` and of each alternative, or None where nothing fits. Dispatch is in int8."""
-    plain = replace(design, sparse_step=1, latent_size=None)
-    return {DESIGNED: _planner(plain, sites).plan(design), **_alternatives(plain, sites)}
+    return {DESIGNED: _planner(design.plain, sites).plan(design), **_alternatives(design.plain, sites)}
 
 
 def step_s_at(planned: PlannedDesign, sites: Sites) -> float:

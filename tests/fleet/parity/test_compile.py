@@ -128,13 +128,19 @@ def test_cross_cluster_pipeline(fleets, tmp_path):
 
 
 def test_settings_of_a_large_model_in_bf16(fleets, tmp_path):
-    """These are the settings that `init` writes for the tutorial's 60B model."""
+    """These are the settings that `init` writes for a 60B model on links with 10 Gbit/s."""
     sections = {
         "model": {"activation_checkpointing": "selective"},
-        "experts": {"interleave": 2, "dispatch_quantization": "int8", "expert_parallel": True},
+        "experts": {
+            "interleave": 2,
+            "overlap_forward_backward": True,
+            "dispatch_quantization": "int8",
+            "expert_parallel": True,
+        },
         "sync": {"codec": "int8", "requantize": True},
     }
     config = {"moe_latent_size": 16, "num_hidden_layers": 4, "decoder_sparse_step": 2, "scoring": "sigmoid"}
+    config["moe_shortcut"] = 2
     recipe = recipe_for(
         tmp_path, zero="zero2-bf16", config=config, sections=sections, optimizer="muon", **TRAIN
     )
