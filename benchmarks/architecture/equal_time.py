@@ -86,14 +86,14 @@ _SMALL = replace(DESIGNS[ONE_SITE], expansion=2.5)
 CANDIDATES = {
     "full width": Candidate(PINNED, _LARGE),
     "full width, shortcut": Candidate(PINNED, replace(_LARGE, shortcut=4)),
-    "half width, shortcut": Candidate(PINNED, replace(_LARGE, latent_size=32, shortcut=4)),
+    "half width, shortcut": Candidate(PINNED, replace(_LARGE, latent_size=32, expansion=7.8, shortcut=4)),
     "6 layers, shortcut": Candidate(
         PINNED, replace(_LARGE, num_layers=6, sparse_step=3, expansion=21, shortcut=2)
     ),
     "every layer": Candidate(REPLICATED, _SMALL),
     "every layer, DiLoCo": Candidate(REPLICATED, _SMALL, has_local_steps=True),
     "few layers": Candidate(REPLICATED, replace(_LARGE, expansion=2)),
-    "6 layers": Candidate(REPLICATED, replace(_SMALL, num_layers=6, expansion=5.6)),
+    "6 layers": Candidate(REPLICATED, replace(_SMALL, num_layers=6, expansion=6)),
 }
 
 

@@ -199,6 +199,11 @@ class ModelShape(Section):
         return sum(count_recomputed(level, layers) for layers in counts) / sum(counts)
 
     @property
+    def most_stages(self) -> int:
+        """The largest number of pipeline stages. The layers that a shortcut bypasses stay together."""
+        return self.num_layers - len(self.moe_layers) * max(0, self.moe_shortcut - 1)
+
+    @property
     def expert_width(self) -> int:
         """The number of values that are dispatched to an expert for one token, and that return from it."""
         return self.moe_latent_size or self.hidden_size

@@ -141,13 +141,17 @@ class ModelDesigner:
 
     def _for_budget(self, parameters: float) -> list[PlannedDesign]:
         """Return the best designs with the width and the depth of this size, if the text suffices for it."""
-        plain = self._plain(parameters)
+        try:
+            plain = self._plain(parameters)
+            designs = self._designs(plain)
+        except ConfigError:  # The user's fields need a larger model.
+            return []
         if self._available_tokens < scaling.optimal_tokens(plain.shape):
             return []
         planner = self._planner(plain)
         if "num_experts" in self.given:
-            return list(filter(None, [planner.choose(self._designs(plain))]))
-        return planner.choose_with_any_experts(self._designs(plain))
+            return list(filter(None, [planner.choose(designs)]))
+        return planner.choose_with_any_experts(designs)
 
     def _has_enough_tokens(self, found: PlannedDesign) -> bool:
         return (self.tokens(found) or 0) >= scaling.MIN_TOKENS_SHARE * scaling.optimal_tokens(
@@ -185,7 +189,9 @@ class ModelDesigner:
             designs = _with_given_shortcut(designs, shortcut)
         if "num_experts" in self.given:
             designs = [designs[0].with_experts(self.given["num_experts"])]
-        return with_shortcuts(designs) if shortcut is None else designs
+        # A shortcut needs a shared expert, and its gain is known only for a planned layout.
+        is_possible = self.given.get("num_shared_experts", 1) and not self.has_given_layout
+        return with_shortcuts(designs) if shortcut is None and is_possible else designs
 
     def _planner(self, plain: Design) -> DesignPlanner:
         scope = Scope(

@@ -65,9 +65,6 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
     assert "Recommended: synchronous int8" in ranking
     assert "Send tokens to their experts" in ranking
     assert "times as fast, but stops while any cluster is lost" in ranking
-    override = re.search(r"note: a pipeline .* add to init (\S+)", out)[1]
-    run("init", "piped", "--data=text.jsonl", "--size=60B", "--topology=sites.yaml", LONG, override)
-    assert Recipe.load("piped").mode.partition_unit == "layers"
     run("launch", "new", "--dry-run")
 
 
@@ -197,8 +194,8 @@ def test_short_run_is_not_told_of_a_pipeline_that_the_override_would_not_give(ru
 
 
 @slow
-def test_slow_link_names_a_smaller_replicated_model(run):
-    out = run(*NEW, "--size=60B", four_sites("1 Gbit/s"), LONG).out
+def test_slow_link_names_a_smaller_replicated_model_and_a_pipeline(run):
+    out = run(*NEW, "--size=60B", four_sites("5 Gbit/s"), LONG).out
     size, override = re.search(
         r"a model of (\S+)B parameters, which every cluster .* init (\S+)", out
     ).groups()
@@ -206,6 +203,9 @@ def test_slow_link_names_a_smaller_replicated_model(run):
     written = json.loads(run("init", "smaller", *options).out)
     assert written["parameters"] == pytest.approx(float(size) * 1e9, rel=0.05)
     assert Recipe.load("smaller").placement.policy == "replicated"
+    override = re.search(r"note: a pipeline .* add to init (\S+)", out)[1]
+    run("init", "piped", "--data=text.jsonl", "--size=60B", "--topology=sites.yaml", LONG, override)
+    assert Recipe.load("piped").mode.partition_unit == "layers"
 
 
 @slow
@@ -287,6 +287,20 @@ def test_budget_decides_the_size_and_is_kept(run):
         assert 10 < tokens / written["active_parameters"] < 50
         sizes.append(written["parameters"])
     assert 2 < sizes[1] / sizes[0] < 5
+
+
+@slow
+@pytest.mark.usefixtures("ample_text")
+def test_budget_skips_the_sizes_that_are_too_small_for_a_given_field(run):
+    run(*NEW, "--budget=2h", "--cluster=8xH100", "model.config.hidden_size=1536")
+    assert Recipe.load("new").model.config["hidden_size"] == 1536
+
+
+@slow
+def test_model_without_a_shared_expert_gets_no_shortcut(run):
+    pattern = ("model.config.decoder_sparse_step=6", "model.config.num_shared_experts=0")
+    run(*NEW, "--size=60B", four_sites("25 Gbit/s"), LONG, *pattern)
+    assert "moe_shortcut" not in Recipe.load("new").model.config
 
 
 @slow

@@ -319,7 +319,7 @@ class Layouts:
         common = math.gcd(*(site.ranks for site in fleet.sites)) if self._pipelines else 1
         clusters = len(fleet.sites) if candidate.mode.splits_layers else 1
         for count in (n for n in range(1, common + 1) if common % n == 0):
-            if count * clusters > self._job.model.num_layers:
+            if count * clusters > self._job.model.most_stages:
                 break
             can_shard_experts = self._job.model.num_experts and any(
                 site.ranks > count for site in fleet.sites

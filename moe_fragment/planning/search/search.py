@@ -377,7 +377,7 @@ class Search:
             replicated=self._job.model.num_experts,
             exchange="local",
         )
-        if not self._allowed(start) or len(fleet.sites) > self._job.model.num_layers:
+        if not self._allowed(start) or len(fleet.sites) > self._job.model.most_stages:
             return
         if (best := best_pipeline(self._job, fleet, start, self.layouts)) is not None:
             yield self._score(fleet, best, Screen(self._job, fleet, best))

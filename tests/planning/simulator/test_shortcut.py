@@ -9,6 +9,7 @@ from moe_fragment.planning.architecture import to_transformers
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.design.architecture import Design
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.simulator.passes import passes
 from moe_fragment.planning.simulator.step import Simulator
@@ -71,6 +72,12 @@ def test_overlapped_passes_hide_transfers_behind_dense_layers_and_a_shortcut_hid
         for shortcut, plan in ((0, PLAN), (0, overlapped), (4, overlapped))
     )
     assert 0 <= early_s < 0.5 * paired_s < 0.3 * alone_s
+
+
+def test_plans_have_no_more_stages_than_the_shortcuts_allow():
+    fleet = fleet_of(rate=1e8, uneven=False)
+    stages = [max(each.stages for each in Layouts(job_of(n)).every(fleet, PLAN)) for n in (0, 6)]
+    assert stages[0] > stages[1] == 2
 
 
 def test_shape_is_written_with_its_shortcut():
