@@ -7,12 +7,12 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from benchmarks.architecture import study
+from benchmarks.architecture import extra_steps, study
 from benchmarks.architecture.variants import DESIGNS
 from benchmarks.planning.dispatch_bytes import dispatch_bytes
 from moe_fragment.observe.architecture_results import architecture_results
 from moe_fragment.planning.cost_model.parameters import count
-from moe_fragment.planning.design import scaling
+from moe_fragment.planning.design import quality, scaling
 from moe_fragment.planning.design.architecture import Design
 from moe_fragment.planning.design.comparison import narrower_designs
 from moe_fragment.planning.design.quality import MIN_MOE_LAYERS, gain_share, leverage
@@ -37,6 +37,15 @@ def test_variants_keep_the_size_and_the_active_parameters(size):
 def test_estimated_share_of_the_gain_is_that_of_the_study(variant):
     results = {result.name: result for result in architecture_results(pd.read_csv(study.RECORDED))}
     assert 100 * gain_share(DESIGNS[variant]) == pytest.approx(results[variant].gain_share.mean, abs=5)
+
+
+def test_shortcut_is_charged_at_least_the_cost_of_the_longer_runs():
+    results = extra_steps.compare(pd.read_csv(extra_steps.RECORDED))
+    longer = [result for result in results if result["steps"] == max(extra_steps.LENGTHS)]
+    assert longer
+    for result in longer:
+        charged = quality.extra_steps(extra_steps.VARIANTS[result["variant"]].shortcut)
+        assert 100 * charged >= max(0, *result["extra"].values)
 
 
 @pytest.mark.parametrize("size", [2e6, 3e10])

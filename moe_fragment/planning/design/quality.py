@@ -24,8 +24,9 @@ _SHARE_BY_STEP = {1: 1.0, 6: 0.95}
 _HALVING_COST_BY_WIDTH = {32: 0.35, 512: 0.05}
 """The share of the gain that each halving of the width costs, by the latent width. The first entry is from the same
 study. The second is assumed, and is small because published models keep their quality at that width."""
-_EXTRA_STEPS_BY_SHORTCUT = {0: 0.0, 2: 0.02, 4: 0.04}
-"""The further steps to the same loss, in the longer runs of `benchmarks.architecture.extra_steps`."""
+_EXTRA_STEPS_BY_SHORTCUT = {0: 0.0, 4: 0.03}
+"""The share of further steps to the same loss. The longer runs of `benchmarks.architecture.extra_steps` need none, but
+their seeds are too few to rule out this figure, which is from one run of 6,000 steps."""
 
 
 def gain_share(design: Design) -> float:

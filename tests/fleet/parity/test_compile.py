@@ -51,6 +51,7 @@ LAYOUTS = {
 SMALL = {"RMSNorm", "rotary embedding"}
 EXPERTS = {"experts", "experts' gradients"}
 BLOCKS = EXPERTS | {"attention and router", "shared experts"}
+SHORTCUT_BLOCKS = EXPERTS | {"dense layer", "shortcut router"}
 MODULES = SMALL | EXPERTS | {"router scores", "routing weights", "router losses", "MLP activation"}
 """The regions of a layer whose modules have hooks."""
 OPTIMIZER = {"Muon momentum", "Muon normalization", "Muon iteration", "Muon update", "AdamW"}
@@ -113,7 +114,7 @@ def test_layout(fleets, tmp_path, name):
 @pytest.mark.parametrize("name", ["expert-parallel", "interleaved-half-recomputed"])
 def test_shortcut(fleets, tmp_path, name):
     recipe = recipe_for(tmp_path, model="shortcut", **TRAIN, **LAYOUTS[name])
-    assert_matches_eager(fleets, tmp_path, recipe, EXPERTS | {"dense layer", "shortcut router"})
+    assert_matches_eager(fleets, tmp_path, recipe, SHORTCUT_BLOCKS)
 
 
 def test_cross_cluster_pipeline(fleets, tmp_path):
@@ -146,7 +147,7 @@ def test_settings_of_a_large_model_in_bf16(fleets, tmp_path):
     )
     compiled = recipe | {"name": "compiled"}
     run(fleets, recipe)
-    assert run(fleets, compiled, NAMES) >= BLOCKS | {"dispatch dequantization"}
+    assert run(fleets, compiled, NAMES) >= SHORTCUT_BLOCKS | {"dispatch dequantization"}
     losses = losses_of(tmp_path, compiled)
     assert losses == pytest.approx(losses_of(tmp_path, recipe), rel=5e-3)
     assert losses["ada", STEPS] < losses["ada", 1] - 0.3
