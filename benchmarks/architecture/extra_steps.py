@@ -10,7 +10,7 @@ One process trains each. A seed fixes the batches, and the initial weights of al
 is constant until a cool-down, so the shorter runs branch from the longest. `plain` also trains for 80 % of each length,
 which gives the rate at which loss is exchanged for steps.
 
-A seed of a variant takes about 30 CPU minutes. Recorded runs are skipped, and several processes may add to one record.
+A seed of a variant takes 40 to 50 CPU minutes. Recorded runs are skipped, and several processes may add to one record.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ VARIANTS = {
     "quarter-width": DESIGNS["few-quarter"],
 }
 LENGTHS = (500, 2000)
-"""The steps of the compared runs. The longer reads two thirds of the text."""
+"""The steps of the compared runs."""
 _SHORTER = 0.8
 _LEARNING_RATE = 0.0088
 """The rate of the quality study."""
