@@ -4,7 +4,8 @@ Each site trains about as many parameters in either case. Both sides are tuned a
 
 1. A few steps on the four clusters time each candidate.
 2. One process trains each for the steps that fit in a part of the time, and the best of each side at two more rates.
-3. The four clusters train the best of each side for the whole time, and the pinned one also for two thirds of it.
+3. The four clusters train the best of each side for the whole time.
+4. `cooldown` also finishes the pinned model after two thirds of it, which gives the rate at which time buys loss.
 
 The clusters share this machine, so nothing else may run in stages 1 and 3. Repeat the command to resume.
 """
@@ -21,9 +22,10 @@ from typing import Any
 import pandas as pd
 import torch
 
+from benchmarks.architecture.example_record import cooldown_of
 from benchmarks.architecture.recipes import run_command, write_recipe
 from benchmarks.architecture.simulation import Method, simulate
-from benchmarks.architecture.variants import DESIGNS, ONE_SITE, SITES
+from benchmarks.architecture.variants import SITES
 from benchmarks.fleet import NAMES, ROOT, answer, command_line, say, table
 from benchmarks.records import Record
 from moe_fragment.observe import RunLog
@@ -38,14 +40,17 @@ REPLICATED = "replicated"
 TIMING = "timing"
 SCREENING = "screening"
 FINAL = "final"
-TARGET_SHARE = 2 / 3
+EARLY = "early cool-down"
+_EARLY_SHARE = 2 / 3
+_COOLDOWN_RATIO = 4
+"""The steps before a cool-down, per step of it."""
 _RATES = (0.0088, 0.0044, 0.0176)
 """The first is the rate of the quality study, at which all candidates are screened."""
 _BATCH = 64
-_MICRO_BATCHES = 4
+_MICRO_BATCHES = 2
 _EVERY = 3
-_TIMED_STEPS = 3 * _EVERY
-_EVALUATIONS = 10
+_TIMED_STEPS = 4 * _EVERY
+_EVALUATIONS = 8
 _ALL_REDUCE = {"strategy": "allreduce", "codec": "int8", "requantize": True, "overlap_grad_reduce": True}
 _DILOCO = {"strategy": "diloco", "every": _EVERY, "codec": "int4", "outer": {"auto_scale": True}}
 """The best local steps of `benchmarks.architecture.screening`."""
@@ -81,19 +86,19 @@ class Candidate:
     has_local_steps: bool = False
 
 
-_LARGE = DESIGNS["few"]
-_SMALL = replace(DESIGNS[ONE_SITE], expansion=2.5)
+_SMALL = Design(hidden_size=64, num_layers=6, vocab_size=1024, expansion=5)
+_LARGE = replace(_SMALL, sparse_step=3, expansion=17.5, shortcut=2)
 CANDIDATES = {
-    "full width": Candidate(PINNED, _LARGE),
-    "full width, shortcut": Candidate(PINNED, replace(_LARGE, shortcut=4)),
-    "half width, shortcut": Candidate(PINNED, replace(_LARGE, latent_size=32, expansion=7.8, shortcut=4)),
-    "6 layers, shortcut": Candidate(
-        PINNED, replace(_LARGE, num_layers=6, sparse_step=3, expansion=21, shortcut=2)
+    "experts in 2 of 6 layers": Candidate(PINNED, _LARGE),
+    "experts in 2 of 6 layers, half width": Candidate(PINNED, replace(_LARGE, latent_size=32)),
+    "experts in 1 of 6 layers": Candidate(PINNED, replace(_LARGE, sparse_step=6, expansion=17, shortcut=4)),
+    "experts in 2 of 4 layers": Candidate(
+        PINNED, replace(_LARGE, num_layers=4, sparse_step=2, expansion=29, shortcut=1)
     ),
-    "every layer": Candidate(REPLICATED, _SMALL),
-    "every layer, DiLoCo": Candidate(REPLICATED, _SMALL, has_local_steps=True),
-    "few layers": Candidate(REPLICATED, replace(_LARGE, expansion=2)),
-    "6 layers": Candidate(REPLICATED, replace(_SMALL, num_layers=6, expansion=6)),
+    "experts in all 6 layers": Candidate(REPLICATED, _SMALL),
+    "experts in all 6 layers, DiLoCo": Candidate(REPLICATED, _SMALL, has_local_steps=True),
+    "fewer experts in 2 of 6 layers": Candidate(REPLICATED, replace(_SMALL, sparse_step=3, expansion=4.5)),
+    "experts in all 4 layers": Candidate(REPLICATED, replace(_SMALL, num_layers=4, expansion=7.5)),
 }
 
 
@@ -109,13 +114,14 @@ class Comparison:
     screening_share: float
 
     def run(self) -> None:
-        """Run the three stages. The sides are screened in parallel."""
+        """Run the stages. The sides are screened in parallel."""
         for name in CANDIDATES:
             self.step_s(name)
         with ProcessPoolExecutor(2) as processes:
             replicated, pinned = processes.map(self.tune, (REPLICATED, PINNED))
-        for (name, rate), share in ((replicated, 1.0), (pinned, 1.0), (pinned, TARGET_SHARE)):
-            self._row(FINAL, name, rate, self._steps(name, share))
+        for name, rate in (replicated, pinned):
+            final = self._row(FINAL, name, rate, self._steps(name, 1.0))
+        self._cool_down_early(final)
 
     def tune(self, side: str) -> tuple[str, float]:
         """Return the best candidate of a side, and its best learning rate."""
@@ -146,9 +152,24 @@ class Comparison:
             say(f"{run}: {measured['time_s']:.0f} s, loss {measured['loss']:.4f}")
         return next(row for row in self.record.read().to_dict("records") if run.items() <= row.items())
 
+    def _cool_down_early(self, final: dict[str, Any]) -> None:
+        """Record a cool-down from the checkpoint of a final run, at that run's step time."""
+        start = _early_checkpoint(final["steps"])
+        steps = start + start // _COOLDOWN_RATIO
+        run = {key: final[key] for key in self.record.keys} | {"stage": EARLY, "steps": steps}
+        if not self.record.contains(run):
+            path = self._directory(FINAL, final["candidate"], final["rate"], final["steps"]) / "recipe.yaml"
+            run_command("cooldown", path, "--step", start)
+            branch = Recipe.load(cooldown_of(Recipe.load(path).run_directory))
+            time_s = final["time_s"] * steps / final["steps"]
+            self.record.add([run | {"time_s": time_s, "loss": _losses(RunLog(branch.run_directory))[steps]}])
+
+    def _directory(self, stage: str, name: str, rate: float, steps: int) -> Path:
+        return self.out / "recipes" / f"{stage}-{[*CANDIDATES].index(name)}-{rate:g}-{steps}"
+
     def _write_recipe(self, stage: str, name: str, rate: float, steps: int) -> Path:
         candidate = CANDIDATES[name]
-        directory = self.out / "recipes" / f"{stage}-{[*CANDIDATES].index(name)}-{rate:g}-{steps}"
+        directory = self._directory(stage, name, rate, steps)
         settings = {
             "out": str(self.out),
             "model.config": candidate.design.config,
@@ -164,12 +185,19 @@ class Comparison:
         }
         if stage == FINAL:
             settings["train.eval_every"] = _EVERY * math.ceil(steps / _EVALUATIONS / _EVERY)
+            settings["train.checkpoint_every"] = _early_checkpoint(steps)
+            settings["train.keep_best_checkpoint"] = False
         if stage == TIMING:
             settings["data.eval_sequences"] = _BATCH
         seed = 0 if stage == FINAL else TUNING_SEED
         return Path(
             write_recipe(directory, self.data, clusters=self.topology, seed=seed, settings=settings)["recipe"]
         )
+
+
+def _early_checkpoint(steps: int) -> int:
+    """Return the step of a final run from which the early cool-down starts."""
+    return _COOLDOWN_RATIO * round(_EARLY_SHARE * steps / (_COOLDOWN_RATIO + 1))
 
 
 def _write_topology(out: Path, bandwidth: str, rtt: str) -> Path:
@@ -201,9 +229,14 @@ def _launch(path: Path, untimed_steps: int) -> dict[str, Any]:
     log = RunLog(Recipe.load(path).run_directory)
     step_s = log.steps.groupby("step")["step_s"].mean()
     elapsed_s = step_s.where(step_s.index > untimed_steps, 0.0).cumsum()
-    losses = log.evaluations.groupby("step")["loss"].mean()
+    losses = _losses(log)
     curve = [(round(elapsed_s[step]), round(loss, 4)) for step, loss in losses.items()]
     return {"time_s": elapsed_s.iloc[-1], "loss": losses.iloc[-1], "curve": json.dumps(curve)}
+
+
+def _losses(log: RunLog) -> pd.Series:
+    """Return the held-out loss by step."""
+    return log.evaluations.groupby("step")["loss"].mean()
 
 
 def time_share(rows: pd.DataFrame) -> float:
@@ -211,8 +244,9 @@ def time_share(rows: pd.DataFrame) -> float:
 
     The loss is taken to be linear in the logarithm of the time, through the two pinned runs.
     """
-    final = rows[rows["stage"] == FINAL].sort_values("time_s")
-    short, long = final[final["side"] == PINNED].itertuples()
+    final = rows[rows["stage"] == FINAL]
+    (short,) = rows[rows["stage"] == EARLY].itertuples()
+    (long,) = final[final["side"] == PINNED].itertuples()
     (replicated,) = final[final["side"] == REPLICATED].itertuples()
     position = (short.loss - replicated.loss) / (short.loss - long.loss)
     return float(short.time_s * (long.time_s / short.time_s) ** position / replicated.time_s)
@@ -222,8 +256,8 @@ def main(argv: list[str] | None = None) -> None:
     parser = command_line("equal_time", __doc__)
     parser.add_argument("--data", type=Path, help="the folder of text; without it, only print the record")
     parser.add_argument("--minutes", type=float, default=30, help="the time of a final run")
-    parser.add_argument("--screening-share", type=float, default=0.25, help="of that time, for stage 2")
-    parser.add_argument("--bandwidth", default="6 Mbit/s", help="of each link")
+    parser.add_argument("--screening-share", type=float, default=0.2, help="of that time, for stage 2")
+    parser.add_argument("--bandwidth", default="10 Mbit/s", help="of each link")
     parser.add_argument("--rtt", default="10 ms")
     parser.add_argument("--out", type=Path, default=Path("runs/equal-time"), help="where the runs are kept")
     parser.add_argument("--record", type=Path, default=RECORDED, help="the CSV file; use one per setting")
@@ -243,7 +277,7 @@ def main(argv: list[str] | None = None) -> None:
         ).run()
     rows = record.read()
     text = table(COLUMNS, rows.to_dict("records"))
-    if (rows["stage"] == FINAL).sum() == 3:
+    if (rows["stage"] == EARLY).any():
         text += (
             f"\n\nThe pinned model reaches the replicated model's loss in {time_share(rows):.2f} of its time."
         )
