@@ -97,8 +97,12 @@ CANDIDATES = {
     ),
     "experts in all 6 layers": Candidate(REPLICATED, _SMALL),
     "experts in all 6 layers, DiLoCo": Candidate(REPLICATED, _SMALL, has_local_steps=True),
-    "fewer experts in 2 of 6 layers": Candidate(REPLICATED, replace(_SMALL, sparse_step=3, expansion=4.5)),
-    "experts in all 4 layers": Candidate(REPLICATED, replace(_SMALL, num_layers=4, expansion=7.5)),
+    "experts in 2 of 6 layers, DiLoCo": Candidate(
+        REPLICATED, replace(_SMALL, sparse_step=3, expansion=4.5), has_local_steps=True
+    ),
+    "experts in all 4 layers, DiLoCo": Candidate(
+        REPLICATED, replace(_SMALL, num_layers=4, expansion=7.5), has_local_steps=True
+    ),
 }
 
 
