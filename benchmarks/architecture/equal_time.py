@@ -4,7 +4,7 @@ Each site trains about as many parameters in either case. Both sides are tuned a
 
 1. A few steps on the four clusters time each candidate.
 2. One process trains each for the steps that fit in a part of the time, and the best of each side at two more rates.
-3. The four clusters train the best of each side for the whole time.
+3. The best of each side is timed again, and then trained for the whole time. The two runs take turns on the machine.
 4. `cooldown` also finishes the pinned model after two thirds of it, which gives the rate at which time buys loss.
 
 The clusters share this machine, so nothing else may run in stages 1 and 3. Repeat the command to resume.
@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import json
 import math
+import shutil
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,8 +25,9 @@ import pandas as pd
 import torch
 
 from benchmarks.architecture.example_record import cooldown_of
-from benchmarks.architecture.recipes import run_command, write_recipe
+from benchmarks.architecture.recipes import package_command, run_command, write_recipe
 from benchmarks.architecture.simulation import Method, simulate
+from benchmarks.architecture.turns import TURN_S, Pauses, run_in_turns, running_s
 from benchmarks.architecture.variants import SITES
 from benchmarks.fleet import NAMES, ROOT, answer, command_line, say, table
 from benchmarks.records import Record
@@ -39,6 +42,7 @@ PINNED = "pinned"
 REPLICATED = "replicated"
 TIMING = "timing"
 SCREENING = "screening"
+PAIRED_TIMING = "timing in turns"
 FINAL = "final"
 EARLY = "early cool-down"
 _EARLY_SHARE = 2 / 3
@@ -49,7 +53,8 @@ _RATES = (0.0088, 0.0044, 0.0176)
 _BATCH = 64
 _MICRO_BATCHES = 2
 _EVERY = 3
-_TIMED_STEPS = 4 * _EVERY
+_TIMED_STEPS = {TIMING: 4 * _EVERY, PAIRED_TIMING: 11 * _EVERY}
+"""Each timing run takes one sync interval more, to warm up."""
 _EVALUATIONS = 8
 _ALL_REDUCE = {"strategy": "allreduce", "codec": "int8", "requantize": True, "overlap_grad_reduce": True}
 _DILOCO = {"strategy": "diloco", "every": _EVERY, "codec": "int4", "outer": {"auto_scale": True}}
@@ -66,6 +71,7 @@ _LAYOUTS: dict[str, dict[str, Any]] = {
         "train.gradient_accumulation_steps": 1,
     },
 }
+Row = dict[str, Any]
 COLUMNS = {
     "stage": "{stage}",
     "side": "{side}",
@@ -122,10 +128,11 @@ class Comparison:
         for name in CANDIDATES:
             self.step_s(name)
         with ProcessPoolExecutor(2) as processes:
-            replicated, pinned = processes.map(self.tune, (REPLICATED, PINNED))
-        for name, rate in (replicated, pinned):
-            final = self._row(FINAL, name, rate, self._steps(name, 1.0))
-        self._cool_down_early(final)
+            rates = dict(processes.map(self.tune, (REPLICATED, PINNED)))
+        steps_s = self._time(PAIRED_TIMING, rates)
+        runs = [_run(FINAL, name, rate, _steps(self.time_s, steps_s[name])) for name, rate in rates.items()]
+        _, pinned = self._launch(runs)
+        self._cool_down_early(pinned)
 
     def tune(self, side: str) -> tuple[str, float]:
         """Return the best candidate of a side, and its best learning rate."""
@@ -136,44 +143,67 @@ class Comparison:
 
     def step_s(self, name: str) -> float:
         """Return a candidate's step time on the four clusters."""
-        return float(self._row(TIMING, name, _RATES[0], _EVERY + _TIMED_STEPS)["time_s"]) / _TIMED_STEPS
+        return self._time(TIMING, {name: _RATES[0]})[name]
 
-    def _steps(self, name: str, share: float) -> int:
-        return _EVERY * max(1, round(share * self.time_s / self.step_s(name) / _EVERY))
+    def _time(self, stage: str, rates: Mapping[str, float]) -> dict[str, float]:
+        """Return the step times of the candidates in `rates`, which take turns."""
+        runs = [_run(stage, name, rate, _EVERY + _TIMED_STEPS[stage]) for name, rate in rates.items()]
+        rows = self._launch(runs, untimed_steps=_EVERY)
+        return {row["candidate"]: row["time_s"] / _TIMED_STEPS[stage] for row in rows}
 
     def _screened_loss(self, name: str, rate: float) -> float:
-        return float(self._row(SCREENING, name, rate, self._steps(name, self.screening_share))["loss"])
-
-    def _row(self, stage: str, name: str, rate: float, steps: int) -> dict[str, Any]:
-        run = {"stage": stage, "side": CANDIDATES[name].side, "candidate": name, "rate": rate, "steps": steps}
+        step_s = self.step_s(name)
+        run = _run(SCREENING, name, rate, _steps(self.screening_share * self.time_s, step_s))
         if not self.record.contains(run):
-            path = self._write_recipe(stage, name, rate, steps)
-            if stage == SCREENING:
-                measured = {"time_s": steps * self.step_s(name), "loss": _simulate(Recipe.load(path))}
-            else:
-                measured = _launch(path, untimed_steps=_EVERY if stage == TIMING else 0)
-            self.record.add([run | measured])
-            say(f"{run}: {measured['time_s']:.0f} s, loss {measured['loss']:.4f}")
+            loss = _simulate(Recipe.load(self._write_recipe(run)))
+            self._add([run | {"time_s": run["steps"] * step_s, "loss": loss}])
+        return float(self._row(run)["loss"])
+
+    def _launch(self, runs: Sequence[Row], untimed_steps: int = 0) -> list[Row]:
+        """Train on the four clusters, in turns, and return the rows."""
+        if not all(map(self.record.contains, runs)):
+            paths = [self._write_recipe(run) for run in runs]
+            for path in paths:  # A resumed run would lack the pauses of its earlier steps.
+                shutil.rmtree(Recipe.load(path).run_directory, ignore_errors=True)
+            pauses = run_in_turns([package_command("launch", path) for path in paths])
+            self._add(
+                [
+                    run | _measure(path, own, untimed_steps)
+                    for run, path, own in zip(runs, paths, pauses, strict=True)
+                ]
+            )
+        return [self._row(run) for run in runs]
+
+    def _add(self, rows: Sequence[Row]) -> None:
+        self.record.add(rows)
+        say(table(COLUMNS, rows))
+
+    def _row(self, run: Row) -> Row:
         return next(row for row in self.record.read().to_dict("records") if run.items() <= row.items())
 
-    def _cool_down_early(self, final: dict[str, Any]) -> None:
+    def _cool_down_early(self, final: Row) -> None:
         """Record a cool-down from the checkpoint of a final run, at that run's step time."""
         start = _early_checkpoint(final["steps"])
         steps = start + start // _COOLDOWN_RATIO
-        run = {key: final[key] for key in self.record.keys} | {"stage": EARLY, "steps": steps}
+        run = _run(EARLY, final["candidate"], final["rate"], steps)
         if not self.record.contains(run):
-            path = self._directory(FINAL, final["candidate"], final["rate"], final["steps"]) / "recipe.yaml"
+            path = self._directory(final) / "recipe.yaml"
             run_command("cooldown", path, "--step", start)
             branch = Recipe.load(cooldown_of(Recipe.load(path).run_directory))
             time_s = final["time_s"] * steps / final["steps"]
-            self.record.add([run | {"time_s": time_s, "loss": _losses(RunLog(branch.run_directory))[steps]}])
+            self._add([run | {"time_s": time_s, "loss": _losses(RunLog(branch.run_directory))[steps]}])
 
-    def _directory(self, stage: str, name: str, rate: float, steps: int) -> Path:
-        return self.out / "recipes" / f"{stage}-{[*CANDIDATES].index(name)}-{rate:g}-{steps}"
+    def _directory(self, run: Row) -> Path:
+        index = [*CANDIDATES].index(run["candidate"])
+        return (
+            self.out / "recipes" / f"{run['stage'].replace(' ', '-')}-{index}-{run['rate']:g}-{run['steps']}"
+        )
 
-    def _write_recipe(self, stage: str, name: str, rate: float, steps: int) -> Path:
-        candidate = CANDIDATES[name]
-        directory = self._directory(stage, name, rate, steps)
+    def _write_recipe(self, run: Row) -> Path:
+        stage = run["stage"]
+        steps = run["steps"]
+        candidate = CANDIDATES[run["candidate"]]
+        directory = self._directory(run)
         settings = {
             "out": str(self.out),
             "model.config": candidate.design.config,
@@ -181,22 +211,33 @@ class Comparison:
             **_LAYOUTS[candidate.side],
             "sync": _DILOCO if candidate.has_local_steps else _ALL_REDUCE,
             "fabric.emulate": True,
+            "fabric.heartbeat_timeout": f"{4 * TURN_S:g} s",
             "train.steps": steps,
             "train.global_batch_size": _BATCH,
             "train.schedule": "wsd",
-            "train.learning_rate": rate,
+            "train.learning_rate": run["rate"],
             "train.warmup_steps": scaling.warmup_steps(steps),
         }
         if stage == FINAL:
             settings["train.eval_every"] = _EVERY * math.ceil(steps / _EVALUATIONS / _EVERY)
             settings["train.checkpoint_every"] = _early_checkpoint(steps)
             settings["train.keep_best_checkpoint"] = False
-        if stage == TIMING:
+        if stage in _TIMED_STEPS:
             settings["data.eval_sequences"] = _BATCH
         seed = 0 if stage == FINAL else TUNING_SEED
         return Path(
             write_recipe(directory, self.data, clusters=self.topology, seed=seed, settings=settings)["recipe"]
         )
+
+
+def _run(stage: str, name: str, rate: float, steps: int) -> Row:
+    """Return the columns that identify a run."""
+    return {"stage": stage, "side": CANDIDATES[name].side, "candidate": name, "rate": rate, "steps": steps}
+
+
+def _steps(time_s: float, step_s: float) -> int:
+    """Return the steps that fit in a time, in whole sync intervals."""
+    return _EVERY * max(1, round(time_s / step_s / _EVERY))
 
 
 def _early_checkpoint(steps: int) -> int:
@@ -227,11 +268,12 @@ def _simulate(recipe: Recipe) -> float:
     return simulate(recipe, method, SITES)
 
 
-def _launch(path: Path, untimed_steps: int) -> dict[str, Any]:
-    """Train on the four clusters. Return the time of the steps, the final loss, and the losses by time."""
-    run_command("launch", path)
+def _measure(path: Path, pauses: Pauses, untimed_steps: int) -> Row:
+    """Return the time of a run's steps, its final loss, and its losses by time."""
     log = RunLog(Recipe.load(path).run_directory)
-    step_s = log.steps.groupby("step")["step_s"].mean()
+    ends = log.steps["time"].to_numpy()
+    starts = ends - log.steps["step_s"].to_numpy()
+    step_s = log.steps.assign(step_s=running_s(starts, ends, pauses)).groupby("step")["step_s"].mean()
     elapsed_s = step_s.where(step_s.index > untimed_steps, 0.0).cumsum()
     losses = _losses(log)
     curve = [(round(elapsed_s[step]), round(loss, 4)) for step, loss in losses.items()]
@@ -259,8 +301,8 @@ def time_share(rows: pd.DataFrame) -> float:
 def main(argv: list[str] | None = None) -> None:
     parser = command_line("equal_time", __doc__)
     parser.add_argument("--data", type=Path, help="the folder of text; without it, only print the record")
-    parser.add_argument("--minutes", type=float, default=30, help="the time of a final run")
-    parser.add_argument("--screening-share", type=float, default=0.2, help="of that time, for stage 2")
+    parser.add_argument("--minutes", type=float, default=24, help="the time of a final run")
+    parser.add_argument("--screening-share", type=float, default=0.25, help="of that time, for stage 2")
     parser.add_argument("--bandwidth", default="10 Mbit/s", help="of each link")
     parser.add_argument("--rtt", default="10 ms")
     parser.add_argument("--out", type=Path, default=Path("runs/equal-time"), help="where the runs are kept")

@@ -16,10 +16,14 @@ LENGTH = 128
 EVAL_SEQUENCES = 2048
 
 
+def package_command(*words: object) -> list[str]:
+    """Return the arguments that run a command of the package."""
+    return [sys.executable, "-m", "moe_fragment.cli", *map(str, words)]
+
+
 def run_command(*words: object) -> Any:
     """Run a command of the package, and return what it prints with `--json`."""
-    command = [sys.executable, "-m", "moe_fragment.cli", *map(str, words), "--json"]
-    return json.loads(subprocess.check_output(command))
+    return json.loads(subprocess.check_output(package_command(*words, "--json")))
 
 
 def write_recipe(
