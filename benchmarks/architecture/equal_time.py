@@ -45,6 +45,7 @@ SCREENING = "screening"
 PAIRED_TIMING = "timing in turns"
 FINAL = "final"
 EARLY = "early cool-down"
+_STAGES = (TIMING, SCREENING, PAIRED_TIMING, FINAL, EARLY)
 _EARLY_SHARE = 2 / 3
 _COOLDOWN_RATIO = 4
 """The steps before a cool-down, per step of it."""
@@ -322,6 +323,7 @@ def main(argv: list[str] | None = None) -> None:
             screening_share=options.screening_share,
         ).run()
     rows = record.read()
+    rows = rows.sort_values("stage", key=lambda stages: stages.map(_STAGES.index), kind="stable")
     text = table(COLUMNS, rows.to_dict("records"))
     if (rows["stage"] == EARLY).any():
         text += (

@@ -23,8 +23,8 @@ def with_best_interleave(job: Job, fleet: Fleet, candidate: Candidate) -> Candid
     """Return `candidate` with as many chunks as shorten its step.
 
     More chunks hide more of the links, but each repeats the host's work and the accumulation of gradients. Both weigh
-    most on fast GPUs, so the fast end of their predicted range decides, unless it is bound by the links either way. A
-    chunk needs a sequence on every rank.
+    most on fast GPUs, so the fast end of their predicted range decides. If it shows no clear difference, the
+    fleet's own speed does. A chunk needs a sequence on every rank.
     """
     sequences = (
         batch // (stage_ranks(site, candidate) * candidate.micro_batches)
