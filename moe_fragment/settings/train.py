@@ -38,12 +38,12 @@ LOGIT_CHUNKS = 16
 
 def gradient_chunk(*, on_cpu: bool) -> int:
     """Return how many gradient elements ZeRO-1 reduces at a time."""
-    return 2**20 if on_cpu else 2**25
+    return 2**18 if on_cpu else 2**25
 
 
 def muon_stack(*, on_cpu: bool) -> int:
     """Return how many elements a rank orthogonalizes at a time, unless a single matrix is larger."""
-    return 2**20 if on_cpu else 2**25
+    return 2**18 if on_cpu else 2**25
 
 
 class TrackersConfig(Section):
