@@ -268,8 +268,9 @@ def _length_warnings(proposal: Proposal) -> Iterator[str]:
     if tokens < scaling.MIN_TOKENS_SHARE * scaling.optimal_tokens(row.job.model):
         active = count(row.job.model).active_without_embedding
         yield (
-            f"the run has {format_count(tokens)} tokens, or {tokens / active:.2g} per active parameter; with fewer "
-            f"than {scaling.TOKENS_PER_PARAMETER}, a smaller model reaches a lower loss for the same compute"
+            f"the run has {format_count(tokens)} tokens, or {tokens / active:.2g} per active parameter outside the "
+            f"embedding; with fewer than {scaling.TOKENS_PER_PARAMETER}, a smaller model reaches a lower loss for "
+            "the same compute"
         )
 
 

@@ -94,7 +94,7 @@ _REASONS = {
     "train.epochs=1": "one pass suffices for a large dataset",
     "train.epochs": "a small dataset needs several passes",
     "train.global_batch_size": "sequences per step: data for every rank, yet enough steps",
-    "train.shares": "sequences per cluster, so that all finish a step together",
+    "train.shares": "relative parts of the batch, so that all clusters finish a step together",
     "train.gradient_accumulation_steps=1": "one micro-batch per step; more need less memory",
     "train.gradient_accumulation_steps": "smaller micro-batches fit in memory and fill a pipeline",
     "train.warmup_steps": "the learning rate rises during the first few percent of the run",

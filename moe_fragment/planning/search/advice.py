@@ -279,7 +279,8 @@ def _left_out(fleet: Fleet, best: PlanRow, rows: Sequence[PlanRow], objective: s
         else:
             slower = 1 - including.useful_tokens_per_s / best.useful_tokens_per_s
             plan = f"{including.name}, {including.placement}"
-            reason = f"the best plan with it ({plan}) is {slower:.0%} slower to reach the same loss"
+            speed = f"{slower:.0%} slower" if round(100 * slower) > 0 else "no faster"
+            reason = f"the best plan with it ({plan}) is {speed} to reach the same loss"
         yield f"Leave out {site.name}: {reason}"
 
 

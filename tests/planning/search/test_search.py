@@ -142,6 +142,7 @@ def test_another_cluster_never_makes_the_plan_slower(speed: float, rate: float) 
     assert after.best.useful_tokens_per_s >= 0.999 * before.best.useful_tokens_per_s
     if "old" not in after.best.clusters:
         assert any("Leave out old" in message for message in after.advice)
+    assert not any(" 0% slower" in message for message in after.advice)
 
 
 @pytest.mark.parametrize("seed", range(2))
