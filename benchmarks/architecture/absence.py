@@ -10,14 +10,13 @@ import contextlib
 import itertools
 import shutil
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from benchmarks.architecture.recipes import STEPS, write_recipe
+from benchmarks.architecture.recipes import STEPS, package_command, write_recipe
 from benchmarks.architecture.study import Run, settings_of
 from benchmarks.architecture.variants import SITES
 from benchmarks.fleet import ROOT, answer, command_line, say
@@ -70,7 +69,7 @@ def train(path: Path, recipe: Recipe, *, has_absence: bool) -> dict[str, Any]:
         def start(name: str) -> psutil.Popen:
             words = ("join", str(path), name, "--coordinator", coordinator.address, "--quiet")
             process = psutil.Popen(
-                [sys.executable, "-m", "moe_fragment.cli", *words],
+                package_command(*words),
                 env=environment(secret=coordinator.secret),
                 stdout=subprocess.DEVNULL,
             )
